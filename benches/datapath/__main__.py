@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "scale"))
@@ -17,41 +18,68 @@ from encrypted import build_wireguard_go
 from harness import BINARIES, ROOT, Json, fail, run_confined, sandbox
 from results import format_rate, summarize, table
 from rigs import RigWorkload
-from rows import BASELINE_ROWS, CASES, DESIGN_ROWS, ROWS, SYSTEMS, Case, Row, baseline_systems
-from topology import System
+from rows import (
+    BASELINE_ROWS,
+    CASES,
+    CHURN_ROWS,
+    DESIGN_ROWS,
+    ROWS,
+    SUSTAINED_CASES,
+    SUSTAINED_ROWS,
+    SYSTEMS,
+    Case,
+    Row,
+    baseline_systems,
+)
+from sustained import STEADY_SECONDS, SustainedWorkload, Turn
+from topology import CHURN_PORTS, System
 from workloads import Workload, compile_generator
 
 # The background load, in cores, above which the figures are unreliable.
 MAX_BACKGROUND_CORES = 0.1
+ALL_ROWS = SUSTAINED_ROWS + CHURN_ROWS + ROWS + DESIGN_ROWS
+CASES_BY_NAME = {str(it): it for it in CASES + SUSTAINED_CASES}
 
 
 def parse_arguments() -> argparse.Namespace:
-    names = ", ".join(it.name for it in ROWS + DESIGN_ROWS + BASELINE_ROWS)
+    names = ", ".join(it.name for it in ALL_ROWS + BASELINE_ROWS)
     parser = argparse.ArgumentParser(
         prog="./dev bench",
         description=__doc__,
-        epilog=f"Rows: {names}. Cases: {', '.join(map(str, CASES))}.",
+        epilog=f"Rows: {names}. Cases: {', '.join(CASES_BY_NAME)}.",
     )
     add = parser.add_argument
-    add("--rounds", type=int, default=9, help="the number of interleaved rounds (default: 9)")
-    add("--seconds", type=float, default=1, help="the length of one measurement; TCP rounds it up (default: 1)")
+    add("--sustained", action="store_true", help="measure the rows about new and open flows: ./dev bench sustained")
+    add("--rounds", type=int, help="the number of interleaved rounds (default: 9, and 1 for sustained rows)")
+    add("--seconds", type=float, help="the length of one measurement (default: 1, and 60 for sustained rows)")
+    add("--only", choices=("viaduct", "baseline"), help="with --sustained: run only this side of each row")
+    add("--ports", type=int, choices=(8, 32, 256), default=len(CHURN_PORTS), help="destination ports of sustained rows")
     add("--rows", default="", metavar="REGEX", help="measure only the rows whose names match")
     add("--baseline", type=Path, metavar="DIRECTORY", help="compare with another build's binaries instead")
     add("--output", type=Path, default=ROOT / "target/bench", metavar="DIRECTORY", help="default: target/bench")
-    add("--hold", choices=list(map(str, CASES)), metavar="CASE", help="run only this case, once, for --seconds")
+    add("--hold", choices=CASES_BY_NAME, metavar="CASE", help="run only this case, once, for --seconds")
     add("--during", metavar="COMMAND", help="with --hold: run this meanwhile, such as 'perf record -ag sleep 10'")
     options = parser.parse_args()
-    rows = BASELINE_ROWS if options.baseline else ROWS + DESIGN_ROWS
+    if options.baseline:
+        rows = BASELINE_ROWS
+    elif options.rows:
+        rows = ALL_ROWS
+    else:
+        rows = SUSTAINED_ROWS if options.sustained else ROWS
+    if options.sustained:
+        rows = [it for it in rows if isinstance(it.workload, SustainedWorkload)]
     try:
-        options.rows = [it for it in rows if re.search(options.rows or "^(?!design)", it.name)]
+        options.rows = [it for it in rows if re.search(options.rows, it.name)]
     except re.error as error:
         parser.error(f"--rows: {error}")
     if not options.rows:
         parser.error("--rows matches no row")
     if options.baseline and not all((options.baseline / it).exists() for it in ("viaduct", "viaduct-cni")):
         parser.error(f"--baseline: {options.baseline} must contain viaduct and viaduct-cni")
-    if options.rounds < 1 or not 0 < options.seconds <= 3600:
+    if any(it is not None and not it > 0 for it in (options.rounds, options.seconds)) or (options.seconds or 0) > 3600:
         parser.error("--rounds must be at least 1, and --seconds above 0 and at most 3600")
+    if options.only and not options.sustained:
+        parser.error("--only needs --sustained")
     if options.during and not options.hold:
         parser.error("--during needs --hold")
     if options.hold and "/baseline" in options.hold and not options.baseline:
@@ -83,16 +111,20 @@ def measure(case: Case, system: System, seconds: float) -> float:
     return rate if rate > 0 else fail(f"{case}: nothing arrived")
 
 
-def hold(case: Case, seconds: float, command: str | None) -> None:
+def hold(case: Case, seconds: float | None, ports: int, command: str | None) -> None:
+    seconds = seconds or (STEADY_SECONDS if case in SUSTAINED_CASES else 1)
     system = SYSTEMS[case.system](case.system)
     with system.resumed():
         print(f"Running {case} for {seconds:g} s")
         helper = subprocess.Popen(["sh", "-c", command]) if command else None
-        rate = measure(case, system, seconds)
+        if isinstance(case.workload, SustainedWorkload):
+            result = str(case.workload.measure(system, seconds, ports))
+        else:
+            result = f"{format_rate(measure(case, system, seconds))} {case.workload.unit}"
         if helper and helper.wait() != 0:
             fail(f"`{command}` exited with {helper.returncode}")
         system.verify()
-    print(f"{case}: {format_rate(rate)} {case.workload.unit}")
+    print(f"{case}: {result}")
 
 
 def run_rounds(cases: list[Case], rounds: int, seconds: float) -> tuple[dict[Case, list[float]], list[float]]:
@@ -122,18 +154,40 @@ def run_rigs(cases: list[Case], rounds: int, seconds: float) -> dict[Case, list[
     return samples
 
 
-def compare(rows: list[Row], rounds: int, seconds: float, output: Path) -> None:
+def run_turns(cases: list[Case], options: argparse.Namespace) -> dict[Case, list[Turn]]:
+    """Runs those of the cases that are sustained."""
+    turns: dict[Case, list[Turn]] = {it: [] for it in SUSTAINED_CASES if it in cases}
+    for number in range(options.rounds or 1):
+        for case in reversed(turns) if number % 2 else turns:
+            assert isinstance(case.workload, SustainedWorkload)
+            start = partial(SYSTEMS[case.system], case.system)
+            turns[case].append(case.workload.take_turn(start, options.seconds or STEADY_SECONDS, options.ports))
+            print(f"{case}: {turns[case][-1]}")
+            # The kernel frees the sandbox's namespaces and maps in the background.
+            if all(busy_cores() > MAX_BACKGROUND_CORES for _ in range(8)):
+                print("WARNING: the machine is not idle.")
+    return turns
+
+
+def compare(rows: list[Row], options: argparse.Namespace) -> None:
+    rounds, seconds, output = options.rounds or 9, options.seconds or 1, options.output
     start = time.monotonic()
     output.mkdir(parents=True, exist_ok=True)
     cases = [case for row in rows for case in row.cases.values()]
     before_rigs = busy_cores()
-    samples = run_rigs(cases, rounds, seconds)
+    turns = run_turns(cases, options)
+    samples = {case: [it.rate for it in taken] for case, taken in turns.items()}
+    samples |= run_rigs(cases, rounds, seconds)
     between_pods, background = run_rounds([it for it in CASES if it in cases], rounds, seconds)
     samples |= between_pods
     background.insert(0, before_rigs)
-    results = [summarize(it, samples) for it in rows]
+    results = [summarize(it, samples, turns) for it in rows]
     print(f"\n{table(results)}\n")
-    print(f"Medians of {rounds} rounds of {seconds:g} s. Ratio: Viaduct divided by the baseline, in each round.")
+    if turns:
+        print("Sustained rows have the rate in the last third of a turn, and the failures of all turns.")
+    if len(turns) < len(samples):
+        print(f"Medians of {rounds} rounds of {seconds:g} s.")
+    print("Ratio: Viaduct divided by the baseline, in each round.")
     if noisy := [it for it in background if it > MAX_BACKGROUND_CORES]:
         print(f"WARNING: other processes used up to {max(noisy):.1f} cores before {len(noisy)} of the rounds.")
     machine = describe_machine()
@@ -144,6 +198,7 @@ def compare(rows: list[Row], rounds: int, seconds: float, output: Path) -> None:
         "background_cores": background,
         "rows": [dataclasses.asdict(it) for it in results],
         "samples": {str(case): rates for case, rates in samples.items()},
+        "turns": {str(case): [dataclasses.asdict(it) for it in taken] for case, taken in turns.items()},
     }
     (output / "datapath.json").write_text(json.dumps(report, indent=2) + "\n")
     caption = "{cpu}, {cores} cores, Linux {kernel}".format(**machine)
@@ -156,9 +211,11 @@ def benchmark(options: argparse.Namespace) -> None:
     if options.baseline:
         SYSTEMS.update(baseline_systems(options.baseline.resolve()))
     if options.hold:
-        hold(next(it for it in CASES if str(it) == options.hold), options.seconds, options.during)
+        hold(CASES_BY_NAME[options.hold], options.seconds, options.ports, options.during)
+    elif options.only:
+        run_turns([it.cases[options.only] for it in options.rows], options)
     else:
-        compare(options.rows, options.rounds, options.seconds, options.output)
+        compare(options.rows, options)
 
 
 if __name__ == "__main__":

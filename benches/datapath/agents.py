@@ -16,13 +16,23 @@ from socket import SOCK_DGRAM, SOCK_STREAM
 import manifests
 from harness import BINARIES, Json, client_socket, fail, sandbox, soak, wait_until_idle
 from manifests import EGRESS_DENIED_PORT, INGRESS_DENIED_PORT
-from topology import CLUSTER_IP, CLUSTER_PREFIX, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Cluster, Node, run
+from topology import (
+    CLUSTER_IP,
+    CLUSTER_PREFIX,
+    NODE_PORT,
+    OUTSIDE_IP,
+    POD_PORT,
+    SERVICE_PORT,
+    TARGET_PORT,
+    Cluster,
+    Node,
+    run,
+)
 
 CONFIGURATION = """
 node.name = "{node.name}"
 underlay.interface = "eth0"
 kubernetes.manifests = "{manifests}"
-kubernetes.services = true
 {settings}
 
 [[networks]]
@@ -51,7 +61,9 @@ def static_routes(count: int) -> str:
 
 
 class ViaductCluster(Cluster):
-    """Two agents in the default configuration, with `services = true` and one Service."""
+    """Two agents in the default configuration, with `services = true` and two Services."""
+
+    has_services = True
 
     def __init__(
         self,
@@ -80,7 +92,7 @@ class ViaductCluster(Cluster):
         for node in self.nodes:
             self.await_ready(node)
         addresses = {pod: self.add_pod(pod, node) for pod, node, _ in pods}
-        self.server_ip = addresses[self.server]
+        self.server_ip = addresses.get(self.server, OUTSIDE_IP)
         self.write_manifests([manifests.pod(*it, addresses[it[0]]) for it in pods])
         if routes > 1:
             # One route comes from the other node's Node object.
@@ -92,7 +104,7 @@ class ViaductCluster(Cluster):
         return manifests.node(node)
 
     def write_manifests(self, pods: list[Json]) -> None:
-        items = [*map(self.node_object, self.nodes), *pods, manifests.service()]
+        items = [*map(self.node_object, self.nodes), *pods, *manifests.services()]
         items += manifests.policies(self.rules) if self.isolated else []
         new = self.manifests / "objects.new"
         new.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
@@ -101,6 +113,8 @@ class ViaductCluster(Cluster):
     def start_agent(self, node: Node, settings: str) -> subprocess.Popen[bytes]:
         path = soak.RUN / f"{node.name}.toml"
         prefixes = json.dumps([CLUSTER_PREFIX, ROUTES_PREFIX] if self.routes > 1 else [CLUSTER_PREFIX])
+        settings += f"\nkubernetes.services = {json.dumps(self.has_services)}"
+        settings += "\nkernel_fallback.masquerade = true" if self.has_outside_server else ""
         path.write_text(CONFIGURATION.format(node=node, manifests=self.manifests, settings=settings, prefixes=prefixes))
         command = sandbox.inside(node.name, self.binaries / "viaduct", "run", "--config", path)
         with path.with_suffix(".log").open("w") as log:
@@ -197,7 +211,7 @@ class ViaductCluster(Cluster):
                 with self.probe(kind, (self.server_ip, port), port, timeout) as arrived:
                     if arrived != is_allowed:
                         fail(f"{self.name} {'allows' if arrived else 'denies'} port {port} ({kind.name})")
-        if HAS_SOCKET_LB and not self.isolated:
+        if HAS_SOCKET_LB and self.has_services and not self.isolated and not self.has_outside_server:
             self.verify_socket_lb()
 
     def verify_node_port(self) -> None:
@@ -209,6 +223,23 @@ class ViaductCluster(Cluster):
         with self.probe(SOCK_STREAM, (CLUSTER_IP, SERVICE_PORT), TARGET_PORT):
             if not run(self.client, "ss", "-Htn", "state", "established", "dst", f"{self.server_ip}:{TARGET_PORT}"):
                 fail(f"{self.name} does not serve the ClusterIP by socket load balancing")
+
+
+class MasqueradingCluster(ViaductCluster):
+    """Two agents that masquerade, and a server outside the cluster."""
+
+    has_outside_server = True
+
+
+class KubeProxyCluster(ViaductCluster):
+    """Two agents that leave Services to kube-proxy's rules."""
+
+    has_services = False
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        for node in self.nodes:
+            self.add_kube_proxy_rules(node)
 
 
 class AfXdpCluster(ViaductCluster):

@@ -1,30 +1,13 @@
-// Generates TCP connections, TCP requests, one-way UDP or UDP queries between two network
-// namespaces, and prints the rate.
+// Generates TCP connections, TCP requests or one-way UDP between two network namespaces, and
+// prints the rate.
 //
 // Usage: load connections|requests|udp CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT SECONDS
-//        load queries CLIENT_NETNS SERVER_NETNS ADDRESS PORT SERVER_PORT FIRST_SOURCE_PORT
 //
 // The client sends to ADDRESS:PORT, and the server listens on SERVER_PORT. Any socket error or
 // timeout ends the program with exit code 1.
 
-#define _GNU_SOURCE
-#include <arpa/inet.h>
-#include <errno.h>
-#include <fcntl.h>
-#include <pthread.h>
-#include <sched.h>
-#include <stdatomic.h>
-#include <stdbool.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-#include <time.h>
-#include <unistd.h>
+#include "generator.h"
 
-// The number of client threads for connections, and of server threads.
-#define THREADS 4
-#define UDP_PAYLOAD 64
-#define QUERIES 10000
 #define WARM_UP_SECONDS 0.2
 // The time that the last connections have to finish.
 #define TIMEOUT_SECONDS 5
@@ -35,29 +18,6 @@ static atomic_bool stopping;
 static bool keeps_connection;
 // Completed requests, or received datagrams.
 static atomic_long completed;
-
-static long check(long result, const char *action)
-{
-	if (result < 0) {
-		perror(action);
-		exit(1);
-	}
-	return result;
-}
-
-static void enter_netns(const char *path)
-{
-	check(setns(check(open(path, O_RDONLY), path), CLONE_NEWNET), "setns");
-}
-
-static pthread_t spawn(void *(*function)(void *))
-{
-	pthread_t thread;
-
-	errno = pthread_create(&thread, NULL, function, NULL);
-	check(-errno, "pthread_create");
-	return thread;
-}
 
 static int connect_to_target(int type)
 {
@@ -133,39 +93,6 @@ static void open_server_socket(bool is_tcp, int port)
 		check(listen(server_socket, 4096), "listen");
 }
 
-// Sleeps, and returns the time afterwards.
-static double sleep_for(double seconds)
-{
-	struct timespec time = {seconds, (seconds - (long)seconds) * 1e9};
-
-	nanosleep(&time, NULL);
-	clock_gettime(CLOCK_MONOTONIC, &time);
-	return time.tv_sec + time.tv_nsec / 1e9;
-}
-
-// Sends each query from a new source port, and replies to it in the same thread. Returns the rate.
-static double run_queries(int first_port)
-{
-	char payload[UDP_PAYLOAD] = {};
-	double start = sleep_for(0);
-
-	for (int i = 0; i < QUERIES; i++) {
-		struct sockaddr_in client = {.sin_family = AF_INET, .sin_port = htons(first_port + i)};
-		int fd = check(socket(AF_INET, SOCK_DGRAM, 0), "socket");
-		struct sockaddr *address = (struct sockaddr *)&client;
-		socklen_t length = sizeof(client);
-
-		check(bind(fd, address, length), "bind");
-		check(connect(fd, (struct sockaddr *)&target, sizeof(target)), "connect");
-		check(send(fd, payload, sizeof(payload), 0), "send query");
-		check(recvfrom(server_socket, payload, sizeof(payload), 0, address, &length), "receive query");
-		check(sendto(server_socket, payload, sizeof(payload), 0, address, length), "send reply");
-		check(recv(fd, payload, sizeof(payload), 0), "receive reply");
-		close(fd);
-	}
-	return QUERIES / (sleep_for(0) - start);
-}
-
 static void stop_clients(const pthread_t *clients, int count)
 {
 	struct timespec deadline;
@@ -196,11 +123,6 @@ int main(int argc, char **argv)
 	target.sin_port = htons(atoi(argv[5]));
 	enter_netns(argv[3]);
 	open_server_socket(is_tcp, atoi(argv[6]));
-	if (strcmp(argv[1], "queries") == 0) {
-		enter_netns(argv[2]);
-		printf("%.1f\n", run_queries(atoi(argv[7])));
-		return 0;
-	}
 	for (int i = 0; i < threads; i++)
 		spawn(is_tcp ? tcp_server : udp_server);
 	enter_netns(argv[2]);

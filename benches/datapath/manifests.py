@@ -3,7 +3,7 @@
 import json
 
 from harness import Json
-from topology import CLUSTER_IP, IPERF_PORT, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node
+from topology import CHURN_IP, CHURN_PORTS, CLUSTER_IP, IPERF_PORT, NODE_PORT, POD_PORT, SERVICE_PORT, TARGET_PORT, Node
 
 NAMESPACE = "default"
 # Each port is denied by one of the two policies, and allowed by the other.
@@ -28,13 +28,20 @@ def pod(name: str, host: Node, app: str, address: str | None) -> Json:
     return item | {"status": {"podIPs": [{"ip": address}] if address else []}}
 
 
-def service() -> Json:
-    ports = [
-        {"name": "tcp", "port": SERVICE_PORT, "targetPort": TARGET_PORT, "nodePort": NODE_PORT},
-        {"name": "udp", "protocol": "UDP", "port": SERVICE_PORT, "targetPort": POD_PORT},
+def services() -> list[Json]:
+    def service(name: str, address: str, ports: list[Json]) -> Json:
+        spec = {"type": "NodePort", "clusterIP": address, "selector": {"app": "server"}, "ports": ports}
+        return resource("Service", name, spec)
+
+    churn_ports = [
+        {"name": f"{it.lower()}-{port}", "protocol": it, "port": port, "targetPort": port, "nodePort": port}
+        for it in ("TCP", "UDP")
+        for port in CHURN_PORTS
     ]
-    spec = {"type": "NodePort", "clusterIP": CLUSTER_IP, "selector": {"app": "server"}, "ports": ports}
-    return resource("Service", "server", spec)
+    return [
+        service("server", CLUSTER_IP, [{"port": SERVICE_PORT, "targetPort": TARGET_PORT, "nodePort": NODE_PORT}]),
+        service("churn", CHURN_IP, churn_ports),
+    ]
 
 
 def policies(rules: int) -> list[Json]:
@@ -43,6 +50,7 @@ def policies(rules: int) -> list[Json]:
     def policy(app: str, direction: str, peer_key: str, peer_app: str, extra_port: int) -> Json:
         numbers = (POD_PORT, IPERF_PORT, extra_port)
         ports = [{"protocol": it, "port": port} for it in ("TCP", "UDP") for port in numbers]
+        ports += [{"protocol": it, "port": CHURN_PORTS[0], "endPort": CHURN_PORTS[-1]} for it in ("TCP", "UDP")]
         rule = {peer_key: [{"podSelector": {"matchLabels": {"app": peer_app}}}], "ports": ports}
         others = [
             {peer_key: [{"ipBlock": {"cidr": f"172.16.{n // 250}.{n % 250}/32"}}], "ports": [{"port": 1000 + n}]}

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from rows import Case, Row
+from sustained import Turn
 
 
 @dataclass
@@ -24,16 +25,19 @@ class Result:
     max_ratio: float
     aim: float | None
     met: bool
+    # The failed exchanges of each column, in a sustained row.
+    failures: dict[str, int]
 
 
-def summarize(row: Row, samples: dict[Case, list[float]]) -> Result:
+def summarize(row: Row, samples: dict[Case, list[float]], turns: dict[Case, list[Turn]]) -> Result:
     columns = {name: samples[case] for name, case in row.cases.items()}
     rates = {name: statistics.median(values) for name, values in columns.items()}
-    ratios = [ours / theirs for ours, theirs in zip(columns["viaduct"], columns["baseline"], strict=True)]
+    ratios = [ours / (theirs or 1) for ours, theirs in zip(columns["viaduct"], columns["baseline"], strict=True)]
     ratio = statistics.median(ratios)
     group, unit = row.comparison.title, row.workload.unit
-    met = row.aim is None or ratio >= row.aim
-    return Result(row.name, row.title, group, unit, rates, ratio, min(ratios), max(ratios), row.aim, met)
+    failures = {name: sum(it.failures for it in turns[case]) for name, case in row.cases.items() if case in turns}
+    met = (row.aim is None or ratio >= row.aim) and failures.get("viaduct", 0) <= failures.get("baseline", 0)
+    return Result(row.name, row.title, group, unit, rates, ratio, min(ratios), max(ratios), row.aim, met, failures)
 
 
 def groups(results: list[Result]) -> Iterator[tuple[str, Iterator[Result]]]:
@@ -45,8 +49,8 @@ def format_rate(rate: float) -> str:
 
 
 def table(results: list[Result]) -> str:
-    line = "{:33}{:14}{:>9}{:>10}{:>9}{:>9}{:>7}{:>14}{:>6}  {}".format
-    lines = [line("", "Unit", "Viaduct", "Baseline", "Kernel", "veth", "Ratio", "Min to max", "Aim", "")]
+    line = "{:33}{:14}{:>9}{:>10}{:>9}{:>9}{:>7}{:>14}{:>6}  {:8}{}".format
+    lines = [line("", "Unit", "Viaduct", "Baseline", "Kernel", "veth", "Ratio", "Min to max", "Aim", "", "")]
     for group, members in groups(results):
         lines.append(group)
         for it in members:
@@ -54,5 +58,6 @@ def table(results: list[Result]) -> str:
             rates = (format_rate(it.rates[column]) if column in it.rates else "" for column in columns)
             ratios = f"{it.ratio:.2f}", f"{it.min_ratio:.2f} to {it.max_ratio:.2f}"
             aim = (f"{it.aim:.2f}", "met" if it.met else "MISSED") if it.aim else ("", "")
-            lines.append(line(f"  {it.title}", it.unit, *rates, *ratios, *aim))
+            failures = "failures: {viaduct:,} against {baseline:,}".format(**it.failures) if it.failures else ""
+            lines.append(line(f"  {it.title}", it.unit, *rates, *ratios, *aim, failures))
     return "\n".join(it.rstrip() for it in lines)

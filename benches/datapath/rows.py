@@ -5,18 +5,34 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from agents import AfXdpCluster, NativeCluster, NetfilterUdpCluster, ViaductCluster
+from agents import (
+    AfXdpCluster,
+    KubeProxyCluster,
+    MasqueradingCluster,
+    NativeCluster,
+    NetfilterUdpCluster,
+    ViaductCluster,
+)
 from bpf_time import BPF_CONNECTIONS, BPF_UDP
 from encrypted import EncryptedCluster, WireguardGoCluster
 from minimal import MinimalCluster
 from rigs import FRAMES, HTTP1, HTTP2, HTTP_LARGE, IDLE_ROUND_TRIP, RigWorkload
-from topology import KernelCluster, System, VethPair
+from sustained import (
+    DIRECT_CHURN,
+    DIRECT_QUERIES,
+    NODE_PORT_CHURN,
+    OPEN_FLOWS,
+    SERVICE_CHURN,
+    SERVICE_QUERIES,
+    OpenFlowsCluster,
+    SustainedWorkload,
+)
+from topology import KernelCluster, MasqueradingKernelCluster, System, VethPair
 from workloads import (
     CLUSTER_IP_CONNECTIONS,
     CONNECTIONS,
     NODE_PORT_CONNECTIONS,
     PING,
-    QUERIES,
     REQUESTS,
     TCP,
     TCP_8,
@@ -39,10 +55,15 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "native": NativeCluster,
     "viaduct-external": partial(ViaductCluster, external=True),
     "fast-external": partial(ViaductCluster, external=True, settings="kubernetes.fast_node_ports = true"),
+    "viaduct-outside": MasqueradingCluster,
+    "kube-proxy": KubeProxyCluster,
+    "500k-flows": partial(OpenFlowsCluster, flows=500_000),
+    "50k-flows": partial(OpenFlowsCluster, flows=50_000),
     "encrypted": EncryptedCluster,
     "wireguard-go": WireguardGoCluster,
     "kernel": KernelCluster,
     "kernel-external": partial(KernelCluster, external=True),
+    "kernel-outside": MasqueradingKernelCluster,
     "veth": VethPair,
     "minimal": partial(MinimalCluster, tracking="NOTHING"),
     "minimal-map": partial(MinimalCluster, tracking="MAP"),
@@ -63,7 +84,7 @@ def baseline_systems(binaries: Path) -> dict[str, Callable[[str], System]]:
 class Case:
     """One workload on one system."""
 
-    workload: Workload | RigWorkload
+    workload: Workload | RigWorkload | SustainedWorkload
     system: str
 
     def __str__(self) -> str:
@@ -79,7 +100,6 @@ CASES = [
     *(Case(CONNECTIONS, it) for it in (*BOUNDS, *WORKERS, "kernel", "no-flows", *PODS, "rules")),
     *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct", "baseline")),
     *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
-    *(Case(QUERIES, it) for it in ("veth", "kernel", "viaduct", "policy", "netfilter-udp")),
     *(Case(UDP, it) for it in (*BOUNDS, *WORKERS, "kernel", *PODS)),
     *(Case(TCP, it) for it in (*BOUNDS, *WORKERS, "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
     *(Case(workload, it) for workload in (TCP_NO_TSO, REQUESTS) for it in ("veth", "kernel", "viaduct")),
@@ -87,6 +107,15 @@ CASES = [
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
     Case(TCP_8, "viaduct"),
     *(Case(workload, it) for workload in (TCP_8, PING) for it in ("veth", "kernel", "encrypted", "wireguard-go")),
+]
+SUSTAINED_CASES = [
+    *(Case(SERVICE_QUERIES, it) for it in ("netfilter-udp", "policy", "viaduct", "kernel", "kube-proxy", "veth")),
+    *(Case(DIRECT_QUERIES, it) for it in ("viaduct", "kernel", "policy", "kernel-outside", "viaduct-outside")),
+    *(Case(DIRECT_CHURN, it) for it in ("xsk", "kernel", "policy", "viaduct", "no-flows", "large", "native", "veth")),
+    *(Case(DIRECT_CHURN, it) for it in ("viaduct-outside", "kernel-outside")),
+    *(Case(SERVICE_CHURN, it) for it in ("viaduct", "kernel", "kube-proxy")),
+    *(Case(NODE_PORT_CHURN, it) for it in ("fast-external", "kernel-external", "viaduct-external")),
+    *(Case(OPEN_FLOWS, it) for it in ("50k-flows", "500k-flows")),
 ]
 
 
@@ -103,7 +132,7 @@ class Comparison:
 class Row:
     name: str
     title: str
-    workload: Workload | RigWorkload
+    workload: Workload | RigWorkload | SustainedWorkload
     comparison: Comparison
     aim: float | None = None
 
@@ -117,7 +146,7 @@ class Row:
             "viaduct": Case(self.workload, self.comparison.system),
             "baseline": Case(self.workload, self.comparison.baseline),
         }
-        if isinstance(self.workload, RigWorkload) or self.workload in (BPF_CONNECTIONS, BPF_UDP):
+        if not isinstance(self.workload, Workload) or self.workload in (BPF_CONNECTIONS, BPF_UDP):
             return compared
         return compared | {"kernel": Case(self.workload, kernel), "veth": Case(direct, "veth")}
 
@@ -125,6 +154,10 @@ class Row:
 KERNEL = Comparison("Against the kernel", "viaduct", "kernel")
 EXTERNAL = Comparison(KERNEL.title, "viaduct-external", "kernel-external")
 FAST_EXTERNAL = Comparison(KERNEL.title, "fast-external", "kernel-external")
+ISOLATED = Comparison(KERNEL.title, "policy", "kernel")
+OUTSIDE = Comparison(KERNEL.title, "viaduct-outside", "kernel-outside")
+KUBE_PROXY = Comparison(KERNEL.title, "kube-proxy", "kernel")
+MANY_FLOWS = Comparison("500,000 open flows, against 50,000", "500k-flows", "50k-flows")
 POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
 RULES = Comparison("Under a policy of 1,000 rules, against none", "rules", "viaduct")
 XSK = Comparison("AF_XDP mode, against the kernel", "xsk", "kernel")
@@ -158,27 +191,18 @@ def frame_rows(name: str, comparison: Comparison, aims: Sequence[float | None]) 
 
 
 ROWS = [
-    Row("pod-connections", "New connections, pod to pod", CONNECTIONS, KERNEL, 1.6),
-    Row("clusterip-connections", "New connections to a ClusterIP", CLUSTER_IP_CONNECTIONS, KERNEL, 1.6),
-    Row("nodeport-connections", "New connections to a NodePort", NODE_PORT_CONNECTIONS, EXTERNAL, 1.0),
-    Row("nodeport-fast", "The same, with fast_node_ports", NODE_PORT_CONNECTIONS, FAST_EXTERNAL, 1.3),
     Row("pod-tcp", "TCP, one flow", TCP, KERNEL, 1.25),
     Row("pod-udp", "One-way UDP, 64 bytes", UDP, KERNEL, 1.9),
-    Row("policy-connections", "New connections", CONNECTIONS, POLICY, 0.95),
     Row("policy-udp", "One-way UDP, 64 bytes", UDP, POLICY, 0.95),
-    Row("flows-connections", "New connections", CONNECTIONS, FLOWS, 0.97),
     Row("big-tcp", "TCP, one flow", TCP, BIG_TCP, 1.1),
-    Row("large-connections", "New connections", CONNECTIONS, LARGE, 0.9),
     Row("large-tcp", "TCP, one flow", TCP, LARGE, 0.9),
     Row("large-udp", "One-way UDP, 64 bytes", UDP, LARGE, 0.9),
-    Row("native-connections", "New connections", CONNECTIONS, NATIVE, 0.9),
     Row("native-tcp", "TCP, one flow", TCP, NATIVE, 0.8),
     Row("native-udp", "One-way UDP, 64 bytes", UDP, NATIVE, 0.8),
     Row("encryption-tcp", "TCP, one flow", TCP, ENCRYPTED, 1.9),
     Row("encryption-tcp8", "TCP, eight flows", TCP_8, ENCRYPTED, 1.7),
     Row("encryption-ping", "Ping", PING, ENCRYPTED, 2.0),
     Row("xsk-tcp", "TCP, one flow", TCP, XSK, 0.8),
-    Row("xsk-connections", "New connections", CONNECTIONS, XSK, 1.0),
     Row("xsk-udp", "One-way UDP, 64 bytes", UDP, XSK),
     *frame_rows("ovs", OVS, [1.0] * 8),
     Row("ovs-rtt", "Idle round trip, busy polling", IDLE_ROUND_TRIP, OVS_BUSY, 1.0),
@@ -190,6 +214,30 @@ ROWS = [
     Row("ingress-http2", "Small, HTTP/2 over TLS", HTTP2, PROXIES, 0.95),
     Row("ingress-large", "1 MB, HTTP/1.1", HTTP_LARGE, PROXIES),
 ]
+# The rows that ./dev bench sustained runs by default.
+SUSTAINED_ROWS = [
+    Row("clusterip-queries", "UDP queries to a ClusterIP", SERVICE_QUERIES, KERNEL, 1.3),
+    Row("pod-queries", "UDP queries, pod to pod", DIRECT_QUERIES, KERNEL, 1.3),
+    Row("isolated-queries", "UDP queries under a policy", DIRECT_QUERIES, ISOLATED, 1.3),
+    Row("outside-queries", "UDP queries to outside", DIRECT_QUERIES, OUTSIDE, 0.95),
+    Row("dnat-queries", "UDP queries, kube-proxy's DNAT", SERVICE_QUERIES, KUBE_PROXY, 0.95),
+    Row("isolated-connections", "Connections under a policy", DIRECT_CHURN, ISOLATED, 1.56),
+    Row("outside-connections", "Connections to outside", DIRECT_CHURN, OUTSIDE, 0.95),
+    Row("dnat-connections", "Connections, kube-proxy's DNAT", SERVICE_CHURN, KUBE_PROXY, 0.95),
+    Row("open-flows", "UDP, one packet each way", OPEN_FLOWS, MANY_FLOWS, 1 / 1.3),
+]
+# Further sustained rows. They run only if --rows selects them.
+CHURN_ROWS = [
+    Row("pod-connections", "New connections, pod to pod", DIRECT_CHURN, KERNEL, 1.6),
+    Row("clusterip-connections", "New connections to a ClusterIP", SERVICE_CHURN, KERNEL, 1.6),
+    Row("nodeport-connections", "New connections to a NodePort", NODE_PORT_CHURN, EXTERNAL, 1.0),
+    Row("nodeport-fast", "The same, with fast_node_ports", NODE_PORT_CHURN, FAST_EXTERNAL, 1.3),
+    Row("policy-connections", "New connections", DIRECT_CHURN, POLICY, 0.95),
+    Row("flows-connections", "New connections", DIRECT_CHURN, FLOWS, 0.97),
+    Row("large-connections", "New connections", DIRECT_CHURN, LARGE, 0.9),
+    Row("native-connections", "New connections", DIRECT_CHURN, NATIVE, 0.9),
+    Row("xsk-connections", "New connections", DIRECT_CHURN, XSK, 1.0),
+]
 # Rows that explain the design and have no aim. They run only if --rows selects them.
 DESIGN_ROWS = [
     Row(f"design-{name}-{workload.name}", title, workload, comparison)
@@ -198,7 +246,7 @@ DESIGN_ROWS = [
 ]
 DESIGN_ROWS += frame_rows("design-sockets", SOCKETS_FRAMES, [None] * 2)
 DESIGN_ROWS += [
-    Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", QUERIES, comparison)
+    Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", SERVICE_QUERIES, comparison)
     for name, comparison in (("kernel", KERNEL), ("policy", POLICY), ("netfilter", FIRST_DATAGRAM))
 ]
 DESIGN_ROWS += [

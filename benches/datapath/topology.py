@@ -1,7 +1,6 @@
 """The addresses and network namespaces of a system under test, and the two reference systems."""
 
 import contextlib
-import itertools
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,6 +15,9 @@ CLUSTER_IP, SERVICE_PORT, NODE_PORT = "10.96.0.20", 80, 30080
 CLIENT_PORTS = os.environ.get("VIADUCT_CLIENT_PORTS", "32768 60999")
 # The server's ports for direct traffic, for the Service and for iperf3.
 POD_PORT, TARGET_PORT, IPERF_PORT = 8080, 8081, 5201
+# The Service of the sustained workloads. Each port is also its own target port and NodePort.
+CHURN_IP, CHURN_PORTS = "10.96.0.21", range(31_000, 31_256)
+OUTSIDE_IP = "192.0.2.100"
 
 
 @dataclass(frozen=True)
@@ -58,8 +60,6 @@ class System:
     def __init__(self, name: str) -> None:
         self.name = name
         self.client, self.server = f"{name}-client", f"{name}-server"
-        # The first source port of each burst of queries. The previous bursts may still be cached.
-        self.query_ports = itertools.cycle(range(2000, 62_000, 10_000))
         add_client_namespace(self.client)
         soak.add_namespace(self.server)
 
@@ -91,18 +91,21 @@ class VethPair(System):
 class Cluster(System):
     """Two nodes on one veth pair.
 
-    With `external`, the client is a third host instead of a pod, and a bridge joins the three.
+    With `external`, the client is a third host instead of a pod, and a bridge joins the three. With
+    `has_outside_server`, the server is that host, and has no route to the pods.
     """
+
+    has_outside_server = False
 
     def __init__(self, name: str, external: bool) -> None:
         super().__init__(name)
         self.nodes = first, second = Node(f"{name}-1", 1), Node(f"{name}-2", 2)
-        self.pods = {second: self.server} if external else {first: self.client, second: self.server}
+        self.pods = {first: self.client, second: self.server}
         hosts = {it.name: it.ip for it in self.nodes}
         for host in hosts:
             soak.add_namespace(host)
-        if external:
-            hosts[self.client] = "192.0.2.100"
+        if external or self.has_outside_server:
+            hosts[self.pods.pop(first if external else second)] = OUTSIDE_IP
             switch = f"{name}-switch"
             soak.add_namespace(switch)
             run(switch, "sysctl", "-eqw", "net.bridge.bridge-nf-call-iptables=0")
@@ -120,6 +123,27 @@ class Cluster(System):
     def peer(self, node: Node) -> Node:
         return self.nodes[node == self.nodes[0]]
 
+    def add_kube_proxy_rules(self, node: Node) -> None:
+        def churn_elements(prefix: str, chain: str) -> str:
+            elements = (f"{prefix}{it} . {port} : goto {chain}" for it in ("tcp", "udp") for port in CHURN_PORTS)
+            return f"{{ {', '.join(elements)} }}"
+
+        variables = {
+            "cluster_prefix": CLUSTER_PREFIX,
+            "cluster_ip": CLUSTER_IP,
+            "service_port": SERVICE_PORT,
+            "node_ip": node.ip,
+            "node_port": NODE_PORT,
+            "backend": self.server_ip,
+            "churn_ip": CHURN_IP,
+            "target_port": TARGET_PORT,
+        }
+        definitions = "".join(f"define {key} = {value}\n" for key, value in variables.items())
+        rules = Path(__file__).with_name("kube-proxy.nft").read_text()
+        rules += f"add element ip kube-proxy service-ips {churn_elements(f'{CHURN_IP} . ', 'churn-service')}\n"
+        rules += f"add element ip kube-proxy service-nodeports {churn_elements('', 'churn-external')}\n"
+        run(node.name, "nft", "-f", "-", stdin=definitions + rules)
+
 
 class KernelCluster(Cluster):
     """A VXLAN device as flannel sets it up, with routed pods, conntrack and kube-proxy's rules."""
@@ -131,7 +155,7 @@ class KernelCluster(Cluster):
         super().__init__(name, external)
         for node in self.nodes:
             self.add_overlay(node, self.peer(node))
-            self.add_rules(node)
+            self.add_kube_proxy_rules(node)
         for node, pod in self.pods.items():
             address, gateway = f"10.244.{node.number}.2", f"10.244.{node.number}.1"
             veth = f"link add pod up mtu {self.pod_mtu} type veth peer eth0 mtu {self.pod_mtu} netns {pod}"
@@ -151,16 +175,13 @@ class KernelCluster(Cluster):
         )
         run(node.name, "bridge", "fdb", "append", peer.vtep_mac, "dev", "flannel.1", "dst", peer.ip)
 
-    def add_rules(self, node: Node) -> None:
-        variables = {
-            "cluster_prefix": CLUSTER_PREFIX,
-            "cluster_ip": CLUSTER_IP,
-            "service_port": SERVICE_PORT,
-            "node_ip": node.ip,
-            "node_port": NODE_PORT,
-            "backend": self.server_ip,
-            "udp_port": POD_PORT,
-            "target_port": TARGET_PORT,
-        }
-        definitions = "".join(f"define {key} = {value}\n" for key, value in variables.items())
-        run(node.name, "nft", "-f", "-", stdin=definitions + Path(__file__).with_name("kube-proxy.nft").read_text())
+
+class MasqueradingKernelCluster(KernelCluster):
+    """The kernel with flannel's masquerade rule, and a server outside the cluster."""
+
+    server_ip, has_outside_server = OUTSIDE_IP, True
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        rule = f"ip saddr {CLUSTER_PREFIX} ip daddr != {CLUSTER_PREFIX} masquerade fully-random"
+        run(self.nodes[0].name, "nft", f"add rule ip kube-proxy nat-postrouting {rule}")

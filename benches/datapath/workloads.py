@@ -30,8 +30,10 @@ class Workload:
     measure: Callable[[System, float], float]
 
 
-def compile_generator() -> None:
-    sandbox.run("cc", "-O2", "-Wall", "-pthread", "-o", GENERATOR, Path(__file__).with_name("load.c"))
+def compile_generator(name: str = GENERATOR.name) -> Path:
+    program = Path(soak.RUN, name)
+    sandbox.run("cc", "-O2", "-Wall", "-pthread", "-o", program, Path(__file__).with_name(f"{name}.c"))
+    return program
 
 
 def run_generator(command: list[str], seconds: float) -> str:
@@ -64,17 +66,6 @@ def cluster_ip_connections(system: System, seconds: float) -> float:
 
 def node_port_connections(system: System, seconds: float) -> float:
     return generate("connections", system, (Node(system.name, 1).ip, NODE_PORT), TARGET_PORT, seconds)
-
-
-def cluster_ip_queries(system: System, seconds: float) -> float:
-    """Measures a burst of new UDP flows. A veth pair has no Service, so its client queries the server."""
-    nodes = system.nodes if isinstance(system, Cluster) else ()
-    for node in nodes:
-        run(node.name, "conntrack", "-F")
-    namespaces = (f"/run/netns/{it}" for it in (system.client, system.server))
-    target = (CLUSTER_IP, SERVICE_PORT) if nodes else (system.server_ip, POD_PORT)
-    command = (GENERATOR, "queries", *namespaces, *target, POD_PORT, next(system.query_ports))
-    return float(run_generator(list(map(str, command)), seconds))
 
 
 def packets(namespace: str, direction: str) -> int:
@@ -135,7 +126,6 @@ def round_trips(system: System, seconds: float) -> float:
 CONNECTIONS = Workload("connections", "connections/s", pod_connections)
 CLUSTER_IP_CONNECTIONS = Workload("clusterip", "connections/s", cluster_ip_connections)
 NODE_PORT_CONNECTIONS = Workload("nodeport", "connections/s", node_port_connections)
-QUERIES = Workload("queries", "queries/s", cluster_ip_queries)
 UDP = Workload("udp", "packets/s", one_way_udp)
 TCP = Workload("tcp", "Gbit/s", tcp_throughput)
 TCP_8 = Workload("tcp8", "Gbit/s", partial(tcp_throughput, flows=8))

@@ -77,7 +77,7 @@ def verdict(value: float, aim: float) -> str:
     return "met" if value <= aim else "MISSED"
 
 
-def run_confined(benchmark: Callable[[], None]) -> NoReturn:
+def confine(benchmark: Callable[[], None]) -> int:
     """Runs `benchmark` in its own mount, PID and network namespaces, with a bridge for the nodes."""
 
     def main() -> int:
@@ -93,6 +93,11 @@ def run_confined(benchmark: Callable[[], None]) -> NoReturn:
             return 1
         return 0
 
+    return int(sandbox.confine(main))
+
+
+def run_confined(benchmark: Callable[[], None]) -> NoReturn:
+    """Describes the machine, runs `benchmark` in a sandbox, and exits."""
     if os.geteuid() != 0:
         sys.exit("run as root: network namespaces need it")
     for program in ("viaduct", "viaduct-cni"):
@@ -107,4 +112,4 @@ def run_confined(benchmark: Callable[[], None]) -> NoReturn:
     print(f"CPU: {model[1] if model else os.uname().machine}, {len(os.sched_getaffinity(0))} cores")
     print(f"Kernel: Linux {os.uname().release}; load average {os.getloadavg()[0]:.1f}")
     print(f"Binaries: {BINARIES}")
-    sys.exit(sandbox.confine(main))
+    sys.exit(confine(benchmark))
