@@ -50,6 +50,8 @@ pub(crate) struct Root {
     pub(crate) routes: Vec<Spanned<Route>>,
     #[serde(default)]
     pub(crate) delegations: Vec<Spanned<Delegation>>,
+    #[serde(default)]
+    pub(crate) source_grants: Vec<Spanned<SourceGrant>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -91,6 +93,7 @@ pub(crate) struct Ebpf {
     pub(crate) pods: Option<Text>,
     pub(crate) tc: Option<Text>,
     pub(crate) fast_path: Option<bool>,
+    pub(crate) max_flows: Option<Number>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -149,6 +152,7 @@ pub(crate) struct Encryption {
     pub(crate) engine: Option<Text>,
     pub(crate) port: Option<Number>,
     pub(crate) state: Option<Text>,
+    pub(crate) host_ports: Option<List<i64>>,
     #[serde(default)]
     pub(crate) peers: Vec<Spanned<EncryptionPeer>>,
 }
@@ -312,6 +316,13 @@ pub(crate) struct Metrics {
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct StatusPage {
     pub(crate) listen: Option<Text>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct SourceGrant {
+    pub(crate) pods: Option<List<String>>,
+    pub(crate) prefixes: Option<List<String>>,
 }
 
 #[derive(Debug, Deserialize)]

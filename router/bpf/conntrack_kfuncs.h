@@ -8,25 +8,14 @@
 #include <linux/errno.h>
 #include <linux/netfilter/nf_conntrack_common.h>
 
+#include "conntrack_lookup.h"
 #include "scratch.h"
 
-// The kernel's types. The first two are opaque.
-struct nf_conn {};
+// The kernel's types.
 struct nf_conn___init {};
-
-struct bpf_ct_opts {
-	__s32 netns_id, error;
-	__u8 l4proto, dir, reserved[2];
-};
-
-union nf_inet_addr {
-	__u32 all[4];
-};
 
 enum nf_nat_manip_type { NF_NAT_MANIP_SRC, NF_NAT_MANIP_DST };
 
-struct nf_conn *bpf_skb_ct_lookup(struct __sk_buff *skb, struct bpf_sock_tuple *tuple, __u32 size,
-				  struct bpf_ct_opts *opts, __u32 opts_size) __ksym;
 struct nf_conn___init *bpf_skb_ct_alloc(struct __sk_buff *skb, struct bpf_sock_tuple *tuple,
 					__u32 size, struct bpf_ct_opts *opts, __u32 opts_size) __ksym;
 int bpf_ct_set_nat_info(struct nf_conn___init *entry, union nf_inet_addr *address, int port,
@@ -34,7 +23,7 @@ int bpf_ct_set_nat_info(struct nf_conn___init *entry, union nf_inet_addr *addres
 int bpf_ct_set_status(const struct nf_conn___init *entry, __u32 status) __ksym;
 void bpf_ct_set_timeout(struct nf_conn___init *entry, __u32 ms) __ksym;
 struct nf_conn *bpf_ct_insert_entry(struct nf_conn___init *entry) __ksym;
-void bpf_ct_release(struct nf_conn *entry) __ksym;
+int bpf_ct_change_timeout(struct nf_conn *entry, __u32 ms) __ksym;
 
 #define UDP_CT_OPTS { .netns_id = BPF_F_CURRENT_NETNS, .l4proto = IPPROTO_UDP }
 
@@ -56,18 +45,39 @@ static __always_inline __u32 to_sock_tuple(struct bpf_sock_tuple *out,
 	return sizeof(out->ipv6);
 }
 
-// Returns whether no conntrack entry has `tuple` in either direction.
-static __always_inline bool is_untracked(struct __sk_buff *skb, const struct flow_tuple *tuple)
+enum conntrack_match {
+	CT_NONE,
+	CT_STREAM, // an assured entry with DNAT and nothing else
+	CT_OTHER,
+};
+
+// Looks up `tuple` in both directions. For a stream, refreshes the entry, and stores its backend.
+static __always_inline enum conntrack_match find_stream(struct __sk_buff *skb,
+							const struct flow_tuple *tuple,
+							struct l4_addr *backend, __u32 timeout_ms)
 {
+	const __u32 needed = IPS_ASSURED | IPS_DST_NAT, excluded = IPS_SRC_NAT | IPS_HELPER | IPS_DYING;
 	struct bpf_ct_opts opts = UDP_CT_OPTS;
 	struct bpf_sock_tuple key = {};
 	__u32 size = to_sock_tuple(&key, tuple);
 	struct nf_conn *entry = bpf_skb_ct_lookup(skb, &key, size, &opts, sizeof(opts));
+	enum conntrack_match match = CT_OTHER;
 
 	if (!entry)
-		return opts.error == -ENOENT;
+		return opts.error == -ENOENT ? CT_NONE : CT_OTHER;
+	if (!opts.dir && (entry->status & (needed | excluded)) == needed &&
+	    !bpf_ct_change_timeout(entry, timeout_ms)) {
+		const __u32 *address = entry->tuplehash[1].tuple.src.u3.all;
+
+		if (size == sizeof(key.ipv4))
+			set_v4mapped(&backend->address, address[0]);
+		else
+			__builtin_memcpy(&backend->address, address, 16);
+		backend->port = entry->tuplehash[1].tuple.src.u.all;
+		match = CT_STREAM;
+	}
 	bpf_ct_release(entry);
-	return false;
+	return match;
 }
 
 // Creates an entry with DNAT. Returns false if the table is full, or if

@@ -13,8 +13,11 @@
 #define MAX_COMMANDS 14
 
 enum flow_operation {
-	FLOW_SWEEP, // subtracts the counters of `entry`, and deletes the flow if it has expired
-	FLOW_DELETE, // likewise, but deletes the flow if it is idle
+	FLOW_DRAIN, // subtracts the counters of `entry`
+	FLOW_EXPIRE, // likewise, and deletes the flow unless it has been active later than `entry`
+	FLOW_EVICT, // likewise, for a flow that conntrack may still have
+	FLOW_END, // leaves only the counters of a flow, for the next sweep
+	FLOW_MARK_SHARE, // merges `generation` and `opened_ns` of `entry` into its `struct flow_share`
 	FLOW_REMOVE, // deletes an entry of nodeport.h
 	FLOW_ADD, // adds `entry` as it is, unless `tuple` has one
 	FLOW_IMPORT, // adds an open flow from the source of `tuple`, with the owner of `entry`
@@ -46,11 +49,9 @@ static __always_inline void sweep_end(struct flow_entry *entry, const struct flo
 		end->alias_port = 0;
 }
 
-static __always_inline void sweep_flow(struct flow_entry *entry, const struct flow_command *command)
+static __always_inline void sweep_flow(struct flow_usage *usage, struct flow_entry *entry,
+				       const struct flow_command *command)
 {
-	__u32 timeout = CLOSED_TIMEOUT;
-	__u64 now = coarse_now_ns();
-
 	sweep_end(entry, command, 0);
 	sweep_end(entry, command, 1);
 	// A count that was taken back after the last sweep is set off against later packets.
@@ -59,13 +60,28 @@ static __always_inline void sweep_flow(struct flow_entry *entry, const struct fl
 		__sync_fetch_and_add(&entry->nat_bytes, -command->entry.nat_bytes);
 		entry->nat_tcp_flags &= TCP_ACK;
 	}
-	if (command->operation == FLOW_SWEEP)
-		timeout = command->tuple.protocol == IPPROTO_TCP ?
-				  tcp_timeout(entry) :
-				  datagram_timeout(entry, command->tuple.protocol);
-	if (!entry->ends[0].alias_port && !entry->ends[1].alias_port &&
-	    is_older(last_active_ns(entry), now, timeout))
-		remove_entry(&command->tuple, entry->share);
+	if (command->operation == FLOW_DRAIN || entry->ends[0].alias_port || entry->ends[1].alias_port ||
+	    last_active_ns(entry) > last_active_ns(&command->entry))
+		return;
+	if (command->operation == FLOW_EVICT && entry->owner == OWNER_DNAT)
+		get_share(usage, entry->share)->uses_conntrack = coarse_now_ns() >> EVICTION_TIME_SHIFT;
+	remove_entry(&command->tuple, entry->share);
+}
+
+static __always_inline void end_flow(struct flow_entry *entry)
+{
+	entry->owner = OWNER_NONE;
+	entry->has_nat = entry->direct_state = entry->real_port = entry->generation = 0;
+	entry->ends[0].state = entry->ends[1].state = END_SILENT;
+	entry->ends[0].alias_port = entry->ends[1].alias_port = 0;
+}
+
+static __always_inline void mark_share(struct flow_usage *usage, const struct flow_entry *marks)
+{
+	struct flow_share *share = get_share(usage, marks->share);
+
+	share->uses_conntrack = MAX(share->uses_conntrack, marks->generation);
+	share->overflow_ns = MAX(share->overflow_ns, marks->opened_ns);
 }
 
 static __always_inline void import_flow(struct flow_entry *entry, const struct flow_command *command,
@@ -111,12 +127,17 @@ static __always_inline void set_nat(struct flow_entry *entry, const struct flow_
 // remove. A softirq can interrupt this function, so it must not use the scratch space.
 __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 {
+	struct flow_usage *usage = lookup_first(&flow_usage);
 	struct flow_command command;
 	struct flow_entry *entry;
 	struct flow_ref ref = {};
 
-	if (bpf_skb_load_bytes(skb, offset, &command, sizeof(command)))
+	if (!usage || bpf_skb_load_bytes(skb, offset, &command, sizeof(command)))
 		return 0;
+	if (command.operation == FLOW_MARK_SHARE) {
+		mark_share(usage, &command.entry);
+		return 0;
+	}
 	if (command.operation == FLOW_REMOVE)
 		return !remove_nodeport_entry(&command.tuple, &ref);
 	if (command.operation >= FLOW_IMPORT)
@@ -125,10 +146,12 @@ __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 		ref.key = command.tuple;
 	entry = bpf_map_lookup_elem(&flow_table, &ref.key);
 	if (command.operation == FLOW_ADD)
-		return !entry && !add_entry(&ref.key, &command.entry);
+		return !entry && !store_entry(usage, &ref.key, &command.entry);
 	if (command.operation < FLOW_IMPORT) {
-		if (entry)
-			sweep_flow(entry, &command);
+		if (entry && command.operation == FLOW_END)
+			end_flow(entry);
+		else if (entry)
+			sweep_flow(usage, entry, &command);
 		return 0;
 	}
 	// External clients get the host's share.

@@ -89,7 +89,8 @@ struct flow_entry {
 	__u16 share; // the index of the share that holds this entry
 	__u16 real_port; // if the client's port is an alias, the port that conntrack knows
 	struct flow_tuple nat_tuple; // the tuple after NAT
-	__u32 in_ifindex, out_ifindex; // where the NATed packets arrive and leave
+	// Where the NATed packets arrive and leave. See `last_ack` for their use without NAT.
+	__u32 in_ifindex, out_ifindex;
 	__u16 is_reply; // 1: they are the backend's
 	__u16 is_unmanaged; // 1: udp_flows.bpf.c has set the NAT, and its expiry is final
 	// 1: the agent reports them under `nat_tuple`, as the host's. That is how they are counted when
@@ -170,6 +171,14 @@ static __always_inline struct flow_end *other_end(struct flow_entry *entry,
 						  const struct flow_ref *ref)
 {
 	return &entry->ends[~ref->end & 1];
+}
+
+// Returns the last acknowledgement number from one end, which is 0 if it is unknown. Only a flow of
+// OWNER_FLOW_TABLE has these numbers. It never has NAT, so they take the place of the interfaces.
+static __always_inline __u32 *last_ack(struct flow_entry *entry, __u64 end)
+{
+	barrier_var(end);
+	return &entry->in_ifindex + (end & 1);
 }
 
 #endif

@@ -2,12 +2,14 @@
 //
 // The exchange between the flow table and nftables, by packet marks (marks.h).
 //
-// A packet between pods enters the kernel with its direction, if the table knows its flow. nftables
-// then evaluates the policies without conntrack. Any other packet is a request, unless conntrack
-// knows better. When it leaves the kernel, the table takes over its flow and the verdict.
+// A packet between pods enters the kernel with its direction, if it is a SYN or if the table knows
+// its flow. nftables then evaluates the policies without conntrack. Any other packet is a request,
+// unless conntrack knows better. When it leaves the kernel, the table takes over its flow and the
+// verdict.
 #ifndef VIADUCT_FLOW_MARKS_H
 #define VIADUCT_FLOW_MARKS_H
 
+#include "fib.h"
 #include "kernel_nat.h"
 #include "policy.h"
 
@@ -23,6 +25,18 @@ static __always_inline void restore_port(struct __sk_buff *skb, const struct pac
 			     real_port);
 	else
 		replace_port(skb, pkt->protocol, l4, l4 + sizeof(__be16), pkt->ports[1], real_port);
+}
+
+// Returns whether `scratch->pkt` will leave the kernel through an egress program.
+__noinline int goes_to_pod(void)
+{
+	struct local_address_key key = { .network = DEFAULT_NETWORK };
+	const struct scratch *scratch = get_scratch();
+
+	if (!scratch)
+		return false;
+	key.address = scratch->pkt.daddr;
+	return bpf_map_lookup_elem(&locals, &key) || lookup_remote(DEFAULT_NETWORK, &key.address);
 }
 
 static __always_inline __u32 select_mark(struct __sk_buff *skb, struct scratch *scratch)
@@ -50,6 +64,9 @@ static __always_inline __u32 select_mark(struct __sk_buff *skb, struct scratch *
 		return entry->owner == OWNER_DNAT && !from_client && !is_quoted ? nat_reply_mark :
 										  conntrack_mark;
 	}
+	// Conntrack would see only the SYN, and keep its entry for two minutes.
+	if (from_client && !is_quoted && is_initial_syn(pkt) && goes_to_pod())
+		return flow_mark | KNOWN_BIT;
 	if (entry->owner == OWNER_NONE || has_lapsed(entry, scratch))
 		return unknown_mark;
 	if (is_quoted)

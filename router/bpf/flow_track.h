@@ -74,7 +74,7 @@ static __always_inline void classify_new_flow(struct scratch *scratch)
 		// The replies to a flood must not use up the victim's share.
 		new->share = share_index(&pkt->daddr, pkt->protocol);
 		new->owner = OWNER_CONNTRACK;
-	} else if (has_overflowed(scratch, &pkt->saddr)) {
+	} else if (has_overflowed(scratch, &pkt->saddr) || may_be_late_reply(scratch)) {
 		new->owner = OWNER_CONNTRACK;
 	}
 }
@@ -99,6 +99,16 @@ static __always_inline bool syn_replaces_flow(const struct flow_entry *entry, __
 	return entry->owner == OWNER_FLOW_TABLE && entry->client != end;
 }
 
+// Returns whether a SYN leaves a connection as it is. Its receiver discards it or, if that has lost
+// the connection too, accepts a new one that continues in this entry.
+static __always_inline bool outlasts_syn(const struct flow_entry *entry, const struct scratch *scratch)
+{
+	__u8 first = entry->ends[0].state, second = entry->ends[1].state;
+
+	return entry->owner == OWNER_FLOW_TABLE && first && second && !is_closed(entry) &&
+	       (first == END_OPEN || second == END_OPEN) && !may_be_revoked(entry, scratch);
+}
+
 // Returns the entry for `scratch->pkt`, given the one that the lookup found.
 static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
 						      struct scratch *scratch)
@@ -108,6 +118,8 @@ static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
 	if (entry && !is_initial_syn(&scratch->pkt)) {
 		if (!has_lapsed(entry, scratch))
 			return entry;
+	} else if (entry && outlasts_syn(entry, scratch)) {
+		return entry;
 	} else if (entry && !syn_replaces_flow(entry, ref->end)) {
 		if (entry->owner != OWNER_DNAT && !may_be_revoked(entry, scratch))
 			reopen_flow(entry, ref, entry->owner);

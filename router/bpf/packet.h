@@ -130,6 +130,9 @@ struct packet_info {
 	bool is_pure_ack; // a TCP segment without payload
 	// Packets and IP bytes on the wire. A GSO or GRO packet counts once per segment.
 	__u32 wire_packets, wire_bytes;
+	// The sequence number of a FIN or an RST, and the acknowledgement number of other segments.
+	// It is 0 only if it is unknown.
+	__u32 tcp_number;
 } __attribute__((aligned(8)));
 
 // A MAC on the stack must be aligned to 2 bytes, here and in `copy_mac`.

@@ -59,6 +59,16 @@ static __always_inline __u32 big_tcp_len(__u32 frame_len)
 	return frame_len > ETH_HLEN + 0xffff ? frame_len - ETH_HLEN : 0;
 }
 
+// Returns `packet_info.tcp_number`. A branch would make the verifier check each caller again.
+static __always_inline __u32 tcp_number(const __be32 *header, __u32 flags)
+{
+	__u32 closes = -((flags | flags / TCP_RST) & TCP_FIN);
+	__u64 number = bpf_ntohl((header[1] & closes) | (header[2] & ~closes));
+
+	barrier_var(number);
+	return number | (number - 1) >> 63;
+}
+
 // Reads the ports and TCP flags, or the ICMP type. Returns false for a truncated header, for
 // neighbour discovery, and for protocols other than TCP, UDP, SCTP and the family's own ICMP.
 static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pkt)
@@ -74,6 +84,7 @@ static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pk
 		pkt->l4_hlen = UDP_HLEN;
 		if (pkt->protocol == IPPROTO_TCP && l4 + TCP_HLEN <= end) {
 			pkt->tcp_flags = bytes[13];
+			pkt->tcp_number = tcp_number(l4, pkt->tcp_flags);
 			pkt->l4_hlen = MAX(TCP_HLEN, (bytes[12] >> 4) * 4);
 			pkt->is_pure_ack = pkt->length == pkt->ip_hlen + pkt->l4_hlen;
 		}

@@ -9,13 +9,13 @@
 // link kfuncs, and older kernels lack them. It must read no globals.
 //
 // The kernel opens the flow instead before Linux 6.6, without BTF or the JIT, while the agent is
-// down, after XDP, or if `nf_conntrack_udp_timeout` is 3 seconds or less. It also does once this
-// program holds 32,768 conntrack entries or an eighth of the table, and for a Service with session
-// affinity, over 64 backends or a backend outside the pod network.
+// down, after XDP, or if `nf_conntrack_udp_timeout` is 3 seconds or less. It also does for a Service
+// with session affinity, over 64 backends or a backend outside the pod network.
 //
 // The conntrack entry starts as if it had seen a reply, so no packet of the flow has
 // `ct state new`. Its timeout becomes `nf_conntrack_udp_timeout_stream` once the kernel forwards
-// one of its packets.
+// one of its packets. A busy client reuses its ports within that time, so a flow that has been idle
+// in the flow table takes the backend of such a stream.
 #include "conntrack_kfuncs.h"
 #include "fib.h"
 #include "kernel_nat.h"
@@ -29,28 +29,15 @@
 
 // The end of each back-off. Keyed by the tuple to the frontend, with a source port of 0.
 DEFINE_MAP(udp_backoffs, BPF_MAP_TYPE_LRU_HASH, 4096, struct flow_tuple, __u64);
-// A ring of the flows that were opened here, and the number of attempts to add one.
-DEFINE_ARRAY(opened_flows, MAX_OPENED_FLOWS, struct flow_tuple);
-DEFINE_ARRAY(opened_cursor, 1, __u64);
 
-// Adds a flow to conntrack. nftables' per-pod quota does not count these entries, so the ring
-// bounds their number: a slot is reused only after conntrack has forgotten its flow.
+// Adds a flow to conntrack. The entry is not assured, so the kernel can evict it, and it needs no
+// quota.
 static __always_inline bool track_flow(struct __sk_buff *skb, const struct flow_tuple *tuple,
 				       const struct l4_addr *backend)
 {
 	const struct udp_config *config = get_udp_config();
-	__u32 index = 0;
-	__u64 *cursor = bpf_map_lookup_elem(&opened_cursor, &index);
-	struct flow_tuple *slot;
 
-	if (!config || !cursor)
-		return false;
-	index = __sync_fetch_and_add(cursor, 1) % config->max_flows;
-	slot = bpf_map_lookup_elem(&opened_flows, &index);
-	if (!slot || (slot->protocol && !is_untracked(skb, slot)))
-		return false;
-	*slot = *tuple;
-	return insert_conntrack_entry(skb, tuple, backend, config->timeout_ms);
+	return config && insert_conntrack_entry(skb, tuple, backend, config->timeout_ms);
 }
 
 // Returns whether the policies of `state` allow the flow that `scratch->pkt` opens.
@@ -113,14 +100,21 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 	__u32 epoch = current_ruleset_epoch(), state = current_policy_state(), out_ifindex;
 	__u64 now = scratch->now_ns, *backoff;
 	struct flow_entry *before, *after;
+	const struct flow_config *config = lookup_first(&flow_config);
+	enum conntrack_match match;
 	struct l4_addr backend;
 	bool is_enforced;
 
-	if (!client || !pick_backend(&scratch->pkt, &backend))
+	if (!client || !config || !pick_backend(&scratch->pkt, &backend))
 		return false;
 	pair.ports[0] = 0;
 	backoff = bpf_map_lookup_elem(&udp_backoffs, &pair);
-	if ((backoff && now < *backoff) || !is_untracked(skb, &request))
+	before = lookup_entry(scratch, &scratch->flow.ref.key);
+	if (!before || (backoff && now < *backoff))
+		return false;
+	match = find_stream(skb, &request, &backend, config->udp_stream_timeout * 1000);
+	// An active flow is revalidated in the kernel.
+	if (match == CT_OTHER || (match == CT_STREAM && own_end(before, &scratch->flow.ref)->stage != 1))
 		return false;
 	scratch->pkt.daddr = backend.address;
 	scratch->pkt.ports[1] = bpf_ntohs(backend.port);
@@ -134,12 +128,11 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 			bpf_map_update_elem(&udp_backoffs, &pair, &until, BPF_ANY);
 		return false;
 	}
-	before = lookup_entry(scratch, &scratch->flow.ref.key);
 	after = lookup_packet_flow(scratch, &scratch->ref);
-	if (!before || (after && (after->real_port || clashes(after, scratch))))
+	if (after && (after->real_port || clashes(after, scratch)))
 		return false;
 	after = claim_flow(after, scratch, OWNER_DNAT);
-	if (!after || !track_flow(skb, &request, &backend))
+	if (!after || (match == CT_NONE && !track_flow(skb, &request, &backend)))
 		return false;
 	// An unevaluated flow gets an outdated verdict, in case a policy is about to select an end.
 	epoch -= !is_enforced;

@@ -11,12 +11,9 @@
 #include "revalidation.h"
 #include "heartbeat.h"
 
-// These limits and types must match router/src/bpf/udp_flows.rs.
-#define MAX_OPENED_FLOWS 32768
-
+// Must match router/src/bpf/udp_flows.rs.
 struct udp_config {
-	__u32 max_flows; // the number of conntrack entries that the fast path may hold; 0 if it is off
-	__u32 timeout_ms; // of a new conntrack entry
+	__u32 timeout_ms; // of a new conntrack entry; 0 if the fast path opens no flows
 	__u32 has_services; // 0 if `backend_slots` has no UDP frontend, or may differ from nftables
 };
 
@@ -47,7 +44,7 @@ __noinline int request_udp_flow(__u32 client_id)
 	const struct flow_entry *entry;
 
 	// A hung agent's maps may be outdated.
-	if (!config || !config->max_flows || !scratch || scratch->pkt.protocol != IPPROTO_UDP ||
+	if (!config || !config->timeout_ms || !scratch || scratch->pkt.protocol != IPPROTO_UDP ||
 	    !worker_is_alive(0))
 		return 0;
 	if (scratch->udp.state == UDP_DECLINED) {

@@ -51,14 +51,14 @@ pub mod xsk;
 
 pub use bpf::{
     BpfDatapath, BpfTestRunner, BpfVerdictCounts, ClusterPrefix, FastPathCounters, FastPathFib,
-    FlowCounts, FlowKey, FlowOrigin, MAX_SAMPLE_LEN, NatCandidate, NatOffload, NativeChange,
-    NativePath, NativeState, NodePortConnection, NodePortTable, ObservabilityLevel, OriginalTuple,
-    PacketHandler, PacketSample, PolicyMaps, SampleFilter, TestProgram, TestRunVerdict, XdpMode,
-    node_number, tunnels_big_tcp,
+    FlowCounts, FlowKey, FlowOrigin, FlowUsage, MAX_SAMPLE_LEN, MIN_DEFAULT_FLOWS, MapGauge,
+    NatCandidate, NatOffload, NativeChange, NativePath, NativeState, NodePortConnection,
+    NodePortTable, ObservabilityLevel, OriginalTuple, PacketHandler, PacketSample, PolicyMaps,
+    SampleFilter, TestProgram, TestRunVerdict, XdpMode, node_number, tunnels_big_tcp,
 };
 pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;
-pub use dsr::{BackendNodes, DsrBalancer, DsrOptions};
+pub use dsr::{BackendNodes, DsrBalancer, DsrDrops, DsrOptions};
 pub use encryption::{
     EncryptionHeartbeat, EncryptionSteering, KernelPeer, KernelWireguard, SteeringCounters,
     SteeringOptions, SteeringTable, check_encryption, remove_encryption,
@@ -82,7 +82,9 @@ pub use router::{
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,
 };
-pub use sys::{DeviceDriverInfo, device_driver_info, netns_cookie, set_tcp_md5_key};
+pub use sys::{
+    DeviceDriverInfo, device_driver_info, netns_cookie, receive_pressure, set_tcp_md5_key,
+};
 pub use tap::Tap;
 pub use tick::Tick;
 pub use tun::check_tun;

@@ -85,6 +85,12 @@ impl Observer {
             .wait(i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX));
     }
 
+    /// Returns whether the flow table needs [`drain_flows`](Self::drain_flows). Call this several
+    /// times a second, and once a second with `is_regular`.
+    pub fn needs_drain(&self, is_regular: bool) -> bool {
+        self.flows.is_due(is_regular)
+    }
+
     /// Sweeps the flow table, and calls `each` with the counters that every flow has accumulated
     /// since the previous call. Returns the total number of packets whose flow did not fit into the
     /// table.

@@ -163,6 +163,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         gather: Duration::from_micros(25),
         max_ports: 2,
         flow_cache: 1024,
+        max_flows: viaduct_router::MIN_DEFAULT_FLOWS,
         heartbeat_timeout: Duration::from_millis(500),
         xdp_mode: None,
         zero_copy: false,
@@ -202,6 +203,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
             addresses: vec![[10, 244, 1, 1 + u8::try_from(n).expect("small")].into()],
             kernel_fallback: true,
             bypasses_workers: false,
+            granted_sources: Vec::new(),
         };
         router
             .attach(PortId(n), name, index(name), Some(pod))

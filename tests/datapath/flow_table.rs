@@ -1,6 +1,8 @@
 //! Tests the flow table (`router/bpf/flow_table.h`): clashing ports, a full table, expiry, and
 //! upgrades from the releases without it.
 
+mod capacity;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -232,7 +234,8 @@ fn a_full_table_costs_only_the_speed_of_the_flooding_pod() {
     let cluster = Cluster::start(None);
     let ([client, other, _, far], agent) = (&cluster.0.pods, &cluster.0.agents[0]);
     let mut pairs = cluster.open_all(Tcp, 10_000);
-    // Nothing answers at these addresses, so the entries stay.
+    // Nothing answers at these addresses, so the entries stay until a sweep finds them stale.
+    let sweeper = agent.stall_thread("flows");
     client.namespace.enter(|| {
         for (own, absent) in [("0.0.0.0", "10.244.2.99"), ("::", "fd00:10:244:2::99")] {
             let udp = UdpSocket::bind((own, 0)).unwrap();
@@ -242,11 +245,6 @@ fn a_full_table_costs_only_the_speed_of_the_flooding_pod() {
             }
         }
     });
-    wait_for("the overflow", || {
-        decode::<Flows>(&agent.command("flows --json --pod veth-other").1).overflow_packets > 0
-    });
-    let (_, text) = agent.command("flows --pod veth-other");
-    assert!(text.contains("packets were not counted"), "{text}");
 
     pairs.extend(cluster.open_all(Tcp, 11_000));
     pairs.extend(cluster.open_all(Udp, 12_000));
@@ -255,6 +253,12 @@ fn a_full_table_costs_only_the_speed_of_the_flooding_pod() {
     pairs.iter().for_each(Pair::check);
     let tracked = [10_000, 11_000, 12_000, 13_000].map(|it| cluster.is_in_conntrack(it));
     assert_eq!(tracked, [false, true, true, false]);
+    drop(sweeper);
+    wait_for("the overflow", || {
+        decode::<Flows>(&agent.command("flows --json --pod veth-other").1).overflow_packets > 0
+    });
+    let (_, text) = agent.command("flows --pod veth-other");
+    assert!(text.contains("packets were not counted"), "{text}");
 
     cluster.isolate();
     pairs.iter().for_each(Pair::check);
@@ -270,6 +274,8 @@ fn closed_connections_leave_the_table_and_idle_ones_stay() {
     let has_port = |port| cluster.is_in_table(port);
     let closed = cluster.open_all(Tcp, 11_000);
     assert!(has_port(11_000));
+    let node = &cluster.0.nodes[0].namespace;
+    node.run("sysctl -w net.netfilter.nf_conntrack_tcp_timeout_time_wait=2");
     drop(closed);
     wait_for("the sweep", || !(11_000..11_008).any(has_port));
     idle.iter().for_each(Pair::check);

@@ -8,6 +8,7 @@ mod encryption;
 mod endpoint;
 mod gossip;
 mod ingress;
+mod source_grant;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ pub use self::encryption::*;
 pub use self::endpoint::*;
 pub use self::gossip::*;
 pub use self::ingress::*;
+pub use self::source_grant::*;
 
 /// The default VXLAN UDP port. Linux and flannel use this port, which predates the standard port
 /// 4789 of RFC 7348.
@@ -113,6 +115,8 @@ pub struct Config {
     /// The parts of this node's pod prefixes that are delegated to other nodes. Each delegated
     /// prefix is unique within its network.
     pub delegations: Vec<DelegationConfig>,
+    /// The further source prefixes of some pods.
+    pub source_grants: Vec<SourceGrantConfig>,
 }
 
 /// The `[node]` table: this node's identity.
@@ -228,6 +232,8 @@ pub struct HooksConfig {
     /// Whether the eBPF fast path is enabled. If it is disabled, the tc programs forward no packets
     /// themselves. Packets then go to the AF_XDP workers even if their route is resolved.
     pub settled: bool,
+    /// The size of the flow table, or `None` if it follows the memory.
+    pub max_flows: Option<u32>,
 }
 
 impl Default for HooksConfig {
@@ -236,6 +242,7 @@ impl Default for HooksConfig {
             pods: None,
             tc: TcAttachMode::default(),
             settled: true,
+            max_flows: None,
         }
     }
 }

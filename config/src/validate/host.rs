@@ -259,6 +259,12 @@ pub(super) fn hooks(raw: &Ebpf, problems: &mut ErrorCollector<'_>) -> HooksConfi
         pods: choice(raw.pods.as_ref(), "pods", &ATTACH, problems),
         tc: choice(raw.tc.as_ref(), "tc", &TC, problems),
         settled: raw.fast_path.unwrap_or(true),
+        max_flows: number(
+            raw.max_flows.as_ref(),
+            "max_flows",
+            &(1024..=8_388_608),
+            problems,
+        ),
     }
 }
 

@@ -65,6 +65,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,
         fast_node_ports: config.fast_node_ports,
+        max_flows: (config.hooks.max_flows).unwrap_or_else(crate::preflight::default_max_flows),
         locks_all_pods: config.requires_encryption(),
         native_routing: config.underlay.routing == RoutingMode::Auto,
     }
@@ -120,6 +121,7 @@ pub(crate) fn port_options(pod: &Endpoint, config: &Config) -> PortOptions {
         af_xdp: config.af_xdp.enabled && pod.attach.or(config.hooks.pods) != Some(Hook::Tc),
         container: false,
         host_ports: Vec::new(),
+        granted_sources: Vec::new(),
         binding: InterfaceBinding::Name,
     }
 }
@@ -211,6 +213,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
                 overhead: viaduct_wireguard::OVERHEAD,
                 required: it.mode == EncryptionMode::Required,
                 interface: EncryptingInterface::default(),
+                frontends: viaduct_agent::PeerFrontends::default(),
             }),
         },
         networks: network_options(config),

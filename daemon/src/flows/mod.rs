@@ -53,9 +53,12 @@ use self::table::FlowMapEntry;
 pub(crate) use self::table::RecentFlows;
 use crate::ipcache::IpCache;
 use crate::orchestrator::StateSnapshot;
+use crate::report::TableUsage;
 
 /// How often the flow counters are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the flow table is checked for rapid growth.
+const PRESSURE_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest wait between deliveries of packets to subscribers.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of samples read from each source in one loop iteration.
@@ -112,6 +115,13 @@ impl FlowsHandle {
         Ok(lines)
     }
 
+    /// Returns the use and capacity of the flow list and of the history.
+    pub(crate) fn usage(&self) -> [TableUsage; 2] {
+        let flows = self.table().flows().count();
+        let list = TableUsage::new("flow_list", flows, table::MAX_FLOWS);
+        [list, lock(&self.0.history).usage()]
+    }
+
     /// Returns the number of subscribers.
     pub(crate) fn subscriber_count(&self) -> usize {
         self.0.subscribers.count()
@@ -157,6 +167,7 @@ impl FlowThread {
             entries: Vec::new(),
             dropped: Vec::new(),
             lost_drops: 0,
+            overflow_packets: 0,
             backends: BackendResolver::default(),
             recorder: Recorder::default(),
             file,
@@ -208,6 +219,8 @@ struct FlowMonitor {
     /// The total number of lost drop samples, as of the last time that the flow counters were
     /// polled. A drop sample is a userspace worker's report of a packet that it did not forward.
     lost_drops: u64,
+    /// The total number of packets whose flow did not fit into the flow table.
+    overflow_packets: u64,
     /// The IPFIX exporter, or `None` if no IPFIX collector is configured.
     exporter: Option<IpfixExporter>,
 }
@@ -215,6 +228,7 @@ struct FlowMonitor {
 impl FlowMonitor {
     fn run(mut self) {
         let mut last_poll: Option<Instant> = None;
+        let mut last_check = Instant::now();
         loop {
             let watches = self.tracer.update_filter(&mut self.observer, &self.ipcache);
             let rest = last_poll.map_or(Duration::ZERO, |it| {
@@ -223,7 +237,7 @@ impl FlowMonitor {
             self.observer.wait(if watches {
                 rest.min(PUBLISH_INTERVAL)
             } else {
-                rest
+                rest.min(PRESSURE_INTERVAL)
             });
             let stops = self.shared.stop.load(Ordering::Relaxed);
             self.read_samples();
@@ -234,7 +248,15 @@ impl FlowMonitor {
                 self.ipcache.update(&state, &self.agent.get());
                 #[cfg(debug_assertions)]
                 crate::process::panics::inject_panic(&state.desired.config().node.name);
+                if stops || self.observer.needs_drain(true) {
+                    self.drain();
+                }
                 self.poll(&state, stops);
+            } else if last_check.elapsed() >= PRESSURE_INTERVAL {
+                last_check = Instant::now();
+                if self.observer.needs_drain(false) {
+                    self.drain();
+                }
             }
             if self.tracer.is_active() {
                 self.publish_packets();
@@ -247,9 +269,8 @@ impl FlowMonitor {
         }
     }
 
-    /// Reads the eBPF flow counters and evaluates policies. Then updates the flow table, the
-    /// connection history and the IPFIX exporter.
-    fn poll(&mut self, state: &StateSnapshot, stopping: bool) {
+    /// Reads the eBPF flow counters, for the next poll.
+    fn drain(&mut self) {
         let (names, exporter) = (&self.ipcache, &mut self.exporter);
         let entries = &mut self.entries;
         let read = self.observer.drain_flows(|key, counts| {
@@ -258,14 +279,20 @@ impl FlowMonitor {
                 exporter.add(key, counts, vni_of(key, names));
             }
         });
+        match read {
+            Ok(packets) => self.overflow_packets = packets,
+            Err(error) => tracing::warn!("cannot read flow counters: {error}"),
+        }
+    }
+
+    /// Evaluates policies, and updates the flow table, the connection history and the IPFIX
+    /// exporter.
+    fn poll(&mut self, state: &StateSnapshot, stopping: bool) {
+        let (names, entries) = (&self.ipcache, &mut self.entries);
         // Release the memory of an earlier burst.
         entries.shrink_to(4 * entries.len());
         let mut table = lock(&self.shared.table);
-        let overflows = table.overflow_packets;
-        match read {
-            Ok(packets) => table.overflow_packets = packets,
-            Err(error) => tracing::warn!("cannot read flow counters: {error}"),
-        }
+        let overflows = std::mem::replace(&mut table.overflow_packets, self.overflow_packets);
         table.poll_number += 1;
         // The datapath counts only the packets of the flows that it cannot track.
         let has_overflowed = table.overflow_packets > overflows;

@@ -4,7 +4,7 @@ use std::fs;
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 use viaduct_api::finding::Finding;
-use viaduct_router::{RouterOptions, TcRole};
+use viaduct_router::{MIN_DEFAULT_FLOWS, RouterOptions, TcRole};
 
 use crate::process::capabilities::{self, BPF, IPC_LOCK, NET_ADMIN, NET_RAW, SYS_ADMIN};
 
@@ -91,8 +91,8 @@ fn check_nofile_limit(options: &RouterOptions, pods: usize, hard: u64) -> Option
 /// Checks that the host and the cgroup have enough free memory for the datapath.
 pub(crate) fn check_memory(options: &RouterOptions, pods: usize) -> Option<Finding> {
     let info = fs::read_to_string("/proc/meminfo").ok()?;
-    let available = parse_mem_available(&info)?;
-    let granted = cgroup_headroom().unwrap_or(u64::MAX);
+    let available = parse_meminfo(&info, "MemAvailable:")?;
+    let granted = cgroup_memory().map_or(u64::MAX, |it| it.0);
     too_little_memory(options, pods, available.min(granted))
 }
 
@@ -115,9 +115,21 @@ fn too_little_memory(options: &RouterOptions, pods: usize, available: u64) -> Op
     }
 }
 
-/// Returns the bytes left under this process's cgroup v1 or v2 memory limit, or `None` if there is
-/// no limit.
-fn cgroup_headroom() -> Option<u64> {
+/// Returns the default of `ebpf.max_flows`. The table counts against the agent's memory limit.
+pub(crate) fn default_max_flows() -> u32 {
+    let info = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = parse_meminfo(&info, "MemTotal:").unwrap_or(0);
+    flows_for(cgroup_memory().map_or(total, |it| it.1.min(total)))
+}
+
+/// Returns one entry per 128 KiB. The steps of 8 GiB keep small changes from resizing the table.
+fn flows_for(memory: u64) -> u32 {
+    let steps = u32::try_from((memory >> 32).div_ceil(2)).unwrap_or(u32::MAX);
+    MIN_DEFAULT_FLOWS.max(steps.min(8) << 16)
+}
+
+/// Returns the bytes left under this process's cgroup v1 or v2 memory limit, and that limit.
+fn cgroup_memory() -> Option<(u64, u64)> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let number =
         |path: String| -> Option<u64> { fs::read_to_string(path).ok()?.trim().parse().ok() };
@@ -136,18 +148,17 @@ fn cgroup_headroom() -> Option<u64> {
         // In a container the path is the host's, and the container's cgroup is mounted at the root.
         let at = |path: &str| {
             let most = number(format!("{folder}{path}/{most}"))?;
-            Some(most.saturating_sub(number(format!("{folder}{path}/{used}"))?))
+            let used = number(format!("{folder}{path}/{used}"))?;
+            Some((most.saturating_sub(used), most))
         };
         at(path).or_else(|| at(""))
     });
     left.min()
 }
 
-/// Parses `MemAvailable` from the text of `/proc/meminfo`, in bytes.
-fn parse_mem_available(info: &str) -> Option<u64> {
-    let line = info
-        .lines()
-        .find_map(|line| line.strip_prefix("MemAvailable:"))?;
+/// Parses one line from the text of `/proc/meminfo`, in bytes.
+fn parse_meminfo(info: &str, label: &str) -> Option<u64> {
+    let line = info.lines().find_map(|line| line.strip_prefix(label))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kilobytes.checked_mul(1024)
 }
@@ -161,6 +172,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn the_flow_table_follows_the_memory_within_bounds() {
+        let sizes = [0, 16, 23, 31, 64, 2048].map(|gib| flows_for(gib << 30) >> 10);
+        assert_eq!(sizes, [128, 128, 192, 256, 512, 512]);
+    }
 
     fn options(workers: usize, max_ports: usize) -> RouterOptions {
         RouterOptions {
@@ -181,6 +198,7 @@ mod tests {
             gather: Duration::ZERO,
             max_ports,
             flow_cache: 4096,
+            max_flows: MIN_DEFAULT_FLOWS,
             heartbeat_timeout: Duration::from_secs(1),
             xdp_mode: None,
             zero_copy: false,
@@ -193,10 +211,10 @@ mod tests {
     #[test]
     fn parses_available_memory() {
         assert_eq!(
-            parse_mem_available("MemFree: 1 kB\nMemAvailable:    2048 kB\n"),
+            parse_meminfo("MemFree: 1 kB\nMemAvailable:    2048 kB\n", "MemAvailable:"),
             Some(2 << 20)
         );
-        assert_eq!(parse_mem_available("MemAvailable: x kB\n"), None);
+        assert_eq!(parse_meminfo("MemAvailable: x kB\n", "MemAvailable:"), None);
     }
 
     #[test]

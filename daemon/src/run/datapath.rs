@@ -52,6 +52,9 @@ pub(super) fn finish_takeover(router: &SharedRouter, state: &StateSnapshot) {
     let cluster = network.map_or(&[][..], |it| &it.cluster_prefixes);
     let (foreign, failed) =
         (router.lock()).finish_startup(&namespaces.collect::<Vec<_>>(), cluster);
+    for warning in std::mem::take(&mut router.lock().programs.load_warnings) {
+        tracing::warn!("{warning}");
+    }
     for error in failed {
         tracing::error!(%error, "cannot take over all of the previous agent's eBPF state");
     }

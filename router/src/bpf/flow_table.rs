@@ -8,21 +8,26 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-use aya::{Ebpf, EbpfLoader};
+use aya::Ebpf;
+use crossbeam::atomic::AtomicCell;
 use libbpf_rs::libbpf_sys::{bpf_prog_test_run_opts, bpf_test_run_opts};
 use viaduct_encap::ethernet;
 use viaduct_ir::Protocol;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
+use super::flow_eviction::Occupancy;
+use super::flow_sweep::FlowUsage;
+use super::flow_timeouts::FlowTimeouts;
 use super::keys::to_mapped_octets;
 use super::maps::BpfMap;
+use super::nodeport::{REPLY_ZONE, REQUEST_ZONE};
 use super::{BpfDatapath, classifier, failed, format_error_chain};
 use crate::error::RouterError;
 use crate::flow_tuple::from_mapped_octets;
 use crate::pins::HOOK_MAP;
 
 pub(super) const CONTROL_PROGRAM: &str = "viaduct_flow_control";
-const PINNED_MAPS: [&str; 2] = ["flow_table", "flow_usage"];
+pub(super) const PINNED_MAPS: [&str; 2] = ["flow_table", "flow_usage"];
 /// The version of those maps' layouts, which is part of each pin's name.
 const LAYOUT_VERSION: u32 = 3;
 /// `MAX_COMMANDS`.
@@ -34,8 +39,11 @@ const BATCH_SIZE: usize = 512;
 pub(super) const OWNER_FLOW_TABLE: u8 = 1;
 pub(super) const OWNER_CONNTRACK: u8 = 2;
 pub(super) const OWNER_DNAT: u8 = 3;
+pub(super) const END_SYN: u8 = 1;
 pub(super) const END_OPEN: u8 = 2;
+pub(super) const END_FIN: u8 = 3;
 pub(super) const END_DONE: u8 = 4;
+pub(super) const END_RESET: u8 = 5;
 
 /// `struct flow_tuple`.
 #[repr(C)]
@@ -68,6 +76,10 @@ impl FlowTuple {
         let end = |address, port| SocketAddr::new(from_mapped_octets(address), port);
         let [source, destination] = self.ports;
         (end(self.saddr, source), end(self.daddr, destination))
+    }
+
+    pub(super) const fn is_node_port(&self) -> bool {
+        matches!(self.zone, REQUEST_ZONE | REPLY_ZONE)
     }
 
     pub(super) const fn reversed(self) -> Self {
@@ -139,6 +151,53 @@ bpf_struct! { FlowEntry = flow_entry {
     counts_nat, nat_tcp_flags, is_bulk, nat_packets, nat_bytes
 } }
 
+impl FlowEntry {
+    pub(super) fn last_active_ns(&self) -> u64 {
+        (self.opened_ns.max(self.ends[0].last_ns)).max(self.ends[1].last_ns)
+    }
+
+    /// Returns the states of the ends, the lesser one first.
+    pub(super) fn states(&self) -> [u8; 2] {
+        let (first, second) = (self.ends[0].state, self.ends[1].state);
+        [first.min(second), first.max(second)]
+    }
+
+    /// Returns whether the agent has offloaded this busy flow's NAT.
+    pub(super) const fn has_managed_nat(&self) -> bool {
+        self.has_nat != 0 && self.is_unmanaged == 0
+    }
+
+    pub(super) const fn has_alias(&self) -> bool {
+        self.ends[0].alias_port != 0 || self.ends[1].alias_port != 0
+    }
+}
+
+/// `struct flow_share`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(super) struct FlowShare {
+    entries: i32,
+    pub(super) uses_conntrack: u32,
+    pub(super) overflow_ns: u64,
+}
+bpf_struct! { FlowShare = flow_share { entries, uses_conntrack, overflow_ns } }
+
+/// `struct flow_usage`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(super) struct ShareTable {
+    pub(super) entries: i64,
+    pub(super) shares: [FlowShare; 4096],
+}
+bpf_struct! { ShareTable = flow_usage { entries, shares } }
+
+impl ShareTable {
+    pub(super) fn read(map: &BpfMap<u32, Self>) -> io::Result<Box<Self>> {
+        let table = map.get(&0)?.map(Box::new);
+        table.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+}
+
 /// `struct flow_config`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
@@ -146,17 +205,22 @@ struct FlowConfig {
     capacity: u32,
     udp_timeout: u32,
     udp_stream_timeout: u32,
+    tcp_timeout: u32,
+    sctp_timeout: u32,
     is_importing: u32,
 }
 bpf_struct! { FlowConfig = flow_config {
-    capacity, udp_timeout, udp_stream_timeout, is_importing
+    capacity, udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout, is_importing
 } }
 
 /// `enum flow_operation`.
 #[derive(Clone, Copy)]
 pub(super) enum FlowOperation {
-    Sweep,
-    Delete,
+    Drain,
+    Expire,
+    Evict,
+    End,
+    MarkShare,
     Remove,
     Add,
     Import,
@@ -188,13 +252,6 @@ pub(super) fn pin_paths(pins: &Path) -> [PathBuf; 2] {
     PINNED_MAPS.map(|map| pins.join(format!("{HOOK_MAP}{map}-{LAYOUT_VERSION}")))
 }
 
-/// Configures the loader to pin the table in `pins`, or to reuse the one there.
-pub(super) fn pin_maps(loader: &mut EbpfLoader<'_>, pins: &Path) {
-    for (map, path) in PINNED_MAPS.into_iter().zip(pin_paths(pins)) {
-        loader.map_pin_path(map, path);
-    }
-}
-
 /// Reads the sysctl `nf_conntrack_NAME`.
 pub(super) fn conntrack_sysctl(name: &str) -> Option<u32> {
     let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
@@ -203,14 +260,39 @@ pub(super) fn conntrack_sysctl(name: &str) -> Option<u32> {
 
 /// The flow table. Several threads may use it at once.
 pub(super) struct FlowTable {
-    entries: BpfMap<FlowTuple, FlowEntry>,
+    pub(super) entries: BpfMap<FlowTuple, FlowEntry>,
+    shares: BpfMap<u32, ShareTable>,
     config: BpfMap<u32, FlowConfig>,
     control: OwnedFd,
     /// Whether the table still lacks the connections of a release without one.
     pub(super) is_importing: AtomicBool,
+    /// Whether the attached programs still use a table of another size.
+    pub(super) is_resizing: AtomicBool,
+    pub(super) usage: AtomicCell<FlowUsage>,
 }
 
 impl BpfDatapath {
+    /// Returns how full the flow table was at its last sweep.
+    pub fn flow_usage(&self) -> FlowUsage {
+        FlowUsage {
+            capacity: self.flows.entries.capacity,
+            ..self.flows.usage.load()
+        }
+    }
+
+    /// Ends the flows of deleted pods, so that the next pods with these addresses inherit none.
+    ///
+    /// # Errors
+    /// Fails if the flow table cannot be read or changed.
+    pub fn forget_flows(&self, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+        let addresses: BTreeSet<_> = addresses.iter().map(|it| to_mapped_octets(*it)).collect();
+        let has = |it: &FlowTuple| addresses.contains(&it.saddr) || addresses.contains(&it.daddr);
+        self.flows.visit(|key, entry| {
+            (key.zone == 0 && (has(key) || (entry.has_nat != 0 && has(&entry.nat_tuple))))
+                .then(|| FlowOperation::End.on(*key, entry))
+        })
+    }
+
     /// Lists the client and the server of each connection of `clients` that bypasses conntrack.
     ///
     /// # Errors
@@ -219,7 +301,8 @@ impl BpfDatapath {
         let mut found = Vec::new();
         self.flows.visit(|key, entry| {
             let (client, server) = key.sent_by(entry.client).ends();
-            if entry.owner == OWNER_FLOW_TABLE && clients.contains(&client.ip()) {
+            let is_open = entry.owner == OWNER_FLOW_TABLE && entry.states()[1] < END_DONE;
+            if is_open && clients.contains(&client.ip()) {
                 found.push((client.ip(), server.ip()));
             }
             None
@@ -229,7 +312,11 @@ impl BpfDatapath {
 }
 
 impl FlowTable {
-    pub(super) fn from_ebpf(ebpf: &mut Ebpf, is_importing: bool) -> Result<Self, RouterError> {
+    pub(super) fn from_ebpf(
+        ebpf: &mut Ebpf,
+        is_importing: bool,
+        is_resizing: bool,
+    ) -> Result<Self, RouterError> {
         let fail = |e: &dyn std::error::Error| {
             failed("cannot set up the flow table")(format_error_chain(e))
         };
@@ -239,6 +326,9 @@ impl FlowTable {
         let table = Self {
             control: control.try_clone_to_owned().map_err(|e| fail(&e))?,
             is_importing: is_importing.into(),
+            is_resizing: is_resizing.into(),
+            usage: AtomicCell::default(),
+            shares: BpfMap::from_ebpf(ebpf, "flow_usage")?,
             entries: BpfMap::from_ebpf(ebpf, "flow_table")?,
             config: BpfMap::from_ebpf(ebpf, "flow_config")?,
         };
@@ -246,15 +336,37 @@ impl FlowTable {
         Ok(table)
     }
 
-    /// Writes the table's settings. UDP flows get the timeouts that conntrack has.
-    pub(super) fn write_config(&self) -> io::Result<()> {
+    /// Writes the table's settings, and returns the timeouts among them.
+    pub(super) fn write_config(&self) -> io::Result<FlowTimeouts> {
+        let timeouts = FlowTimeouts::read();
+        let is_resizing = self.is_resizing.load(Ordering::SeqCst);
         let config = FlowConfig {
-            capacity: self.entries.capacity,
-            udp_timeout: conntrack_sysctl("udp_timeout").unwrap_or(30),
-            udp_stream_timeout: conntrack_sysctl("udp_timeout_stream").unwrap_or(120),
+            capacity: if is_resizing {
+                0
+            } else {
+                self.entries.capacity
+            },
+            udp_timeout: timeouts.udp,
+            udp_stream_timeout: timeouts.udp_stream,
+            tcp_timeout: timeouts.established,
+            sctp_timeout: timeouts.sctp,
             is_importing: self.is_importing.load(Ordering::SeqCst).into(),
         };
-        self.config.write(&0, &config)
+        self.config.write(&0, &config).map(|()| timeouts)
+    }
+
+    pub(super) fn entry_count(&self) -> io::Result<u32> {
+        ShareTable::read(&self.shares).map(|it| it.entries.try_into().unwrap_or(0))
+    }
+
+    pub(super) fn occupancy(&self) -> io::Result<Occupancy> {
+        let table = ShareTable::read(&self.shares)?;
+        let shares = table.shares.iter();
+        Ok(Occupancy {
+            capacity: self.entries.capacity,
+            entries: table.entries.try_into().unwrap_or(0),
+            shares: shares.map(|it| it.entries.max(0).cast_unsigned()).collect(),
+        })
     }
 
     pub(super) fn get(&self, key: &FlowTuple) -> io::Result<Option<FlowEntry>> {

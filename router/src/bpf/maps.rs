@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::sync::Arc;
 use std::{io, ptr};
 
 use aya::maps::{Map, MapData};
@@ -16,6 +17,7 @@ use libbpf_rs::libbpf_sys::{
 };
 
 use super::format_error_chain;
+use super::gauges::MapGauge;
 use super::keys::{DeviceEntry, PodKey, PrefixKey, SourceKey, UpcallEntry, VtepKey};
 use super::mirror::{MapMirror, MapOps};
 use crate::error::RouterError;
@@ -100,6 +102,7 @@ pub(crate) struct MirroredMap<K, V, T> {
     name: &'static str,
     table: T,
     mirror: MapMirror<K, V>,
+    gauge: Option<Arc<MapGauge>>,
 }
 
 /// A BPF array. Every key exists, and a zero value marks an unused entry.
@@ -137,14 +140,24 @@ pub(super) type MirroredArray<V> = MirroredMap<u32, V, BpfArray<V>>;
 pub(crate) type MirroredHash<K, V> = MirroredMap<K, V, BpfMap<K, V>>;
 
 impl<K: Pod + Ord, V: Pod + PartialEq> MirroredHash<K, V> {
-    pub(super) fn from_ebpf(ebpf: &mut Ebpf, name: &'static str) -> Result<Self, RouterError> {
-        Ok(Self::new(name, BpfMap::from_ebpf(ebpf, name)?))
+    /// Takes a map out of `ebpf`, and registers its gauge. `path` is [`MapGauge::name`].
+    pub(super) fn from_ebpf(ebpf: &mut Ebpf, path: &'static str) -> Result<Self, RouterError> {
+        let name = path.rsplit_once('/').map_or(path, |it| it.1);
+        let mut map = Self::new(name, BpfMap::from_ebpf(ebpf, name)?);
+        map.gauge = Some(MapGauge::new(path, map.table.capacity as usize));
+        Ok(map)
     }
 }
 
 impl<V: Pod + PartialEq + Default> MirroredArray<V> {
     pub(super) fn from_ebpf(ebpf: &mut Ebpf, name: &'static str) -> Result<Self, RouterError> {
         Ok(Self::new(name, BpfArray::from_ebpf(ebpf, name)?))
+    }
+
+    /// Registers a gauge, for an array whose indices can run out.
+    pub(super) fn with_gauge(mut self) -> Self {
+        self.gauge = Some(MapGauge::new(self.name, self.table.0.capacity as usize));
+        self
     }
 }
 
@@ -164,6 +177,11 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
             return Err(RouterError::new(doing(), why));
         };
         Self::new(map).map_err(|why| RouterError::new(doing(), why))
+    }
+
+    pub(super) fn from_pin(pin: &std::path::Path) -> io::Result<Self> {
+        let map = MapData::from_pin(pin).map_err(io::Error::other)?;
+        Self::new(map).map_err(io::Error::other)
     }
 
     /// Checks the map's key and value sizes.
@@ -258,17 +276,22 @@ impl<K: Ord + Clone, V: PartialEq + Clone, T: MapOps<K, V>> MirroredMap<K, V, T>
             name,
             table,
             mirror,
+            gauge: None,
         }
     }
 
-    fn failed(&self, context: impl Display) -> impl FnOnce(io::Error) -> RouterError {
-        let problem = self.mirror.state().problem(self.name);
-        move |e| {
+    /// Updates the gauge after a change, and adds `context` to an error.
+    fn finish(&self, done: io::Result<()>, context: impl Display) -> Result<(), RouterError> {
+        if let Some(gauge) = &self.gauge {
+            gauge.set(self.mirror.desired().len());
+        }
+        done.map_err(|e| {
+            let problem = self.mirror.state().problem(self.name);
             RouterError::new(
                 context.to_string(),
                 problem.unwrap_or_else(|| e.to_string()),
             )
-        }
+        })
     }
 
     pub(super) fn is_desired(&self, key: &K) -> bool {
@@ -288,13 +311,13 @@ impl<K: Ord + Clone, V: PartialEq + Clone, T: MapOps<K, V>> MirroredMap<K, V, T>
         context: impl Display,
     ) -> Result<(), RouterError> {
         let done = self.mirror.set(&mut self.table, key, value);
-        done.map_err(self.failed(context))
+        self.finish(done, context)
     }
 
     /// Removes an entry. A failed removal is retried later: see [`MapMirror::unset`].
     pub(crate) fn unset(&mut self, key: &K, context: impl Display) -> Result<(), RouterError> {
         let done = self.mirror.unset(&mut self.table, key);
-        done.map_err(self.failed(context))
+        self.finish(done, context)
     }
 
     /// Replaces the map's contents. Failed writes are retried later: see [`MapMirror::replace`].
@@ -304,7 +327,7 @@ impl<K: Ord + Clone, V: PartialEq + Clone, T: MapOps<K, V>> MirroredMap<K, V, T>
         context: impl Display,
     ) -> Result<(), RouterError> {
         let done = self.mirror.replace(&mut self.table, desired);
-        done.map_err(self.failed(context))
+        self.finish(done, context)
     }
 }
 
@@ -332,6 +355,7 @@ pub(super) struct SteeringMaps {
     pub(super) devices: MirroredHash<u32, DeviceEntry>,
     /// The source IP addresses from which each pod is allowed to send packets.
     pub(super) sources: MirroredHash<SourceKey, u32>,
+    pub(super) granted_sources: MirroredHash<PrefixKey, u32>,
     /// The overlay networks on this node, keyed by VNI. The value is 1 if the kernel can also
     /// forward the network's packets.
     pub(super) networks: MirroredHash<u32, u32>,
@@ -365,6 +389,7 @@ impl SteeringMaps {
             sockets: MirroredMap::new("xsks", XskSlots(BpfMap::from_ebpf(ebpf, "xsks")?)),
             devices: MirroredHash::from_ebpf(ebpf, "devices")?,
             sources: MirroredHash::from_ebpf(ebpf, "sources")?,
+            granted_sources: MirroredHash::from_ebpf(ebpf, "granted_sources")?,
             networks: MirroredHash::from_ebpf(ebpf, "networks")?,
             origins: MirroredHash::from_ebpf(ebpf, "origins")?,
             nodes: MirroredHash::from_ebpf(ebpf, "nodes")?,
@@ -378,11 +403,12 @@ impl SteeringMaps {
         })
     }
 
-    fn all(&self) -> [&dyn RepairMap; 13] {
+    fn all(&self) -> [&dyn RepairMap; 14] {
         [
             &self.sockets,
             &self.devices,
             &self.sources,
+            &self.granted_sources,
             &self.networks,
             &self.origins,
             &self.nodes,
@@ -399,10 +425,11 @@ impl SteeringMaps {
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Returns the number of entries reverted.
     pub(super) fn repair(&mut self) -> usize {
-        let all: [&mut dyn RepairMap; 13] = [
+        let all: [&mut dyn RepairMap; 14] = [
             &mut self.sockets,
             &mut self.devices,
             &mut self.sources,
+            &mut self.granted_sources,
             &mut self.networks,
             &mut self.origins,
             &mut self.nodes,

@@ -8,9 +8,13 @@ mod capture;
 mod dsr;
 pub(crate) mod encryption;
 mod fast_path;
+mod flow_eviction;
+mod flow_resize;
 mod flow_sweep;
 mod flow_table;
+mod flow_timeouts;
 mod flows;
+mod gauges;
 mod heartbeat;
 mod keys;
 mod layout1;
@@ -50,12 +54,16 @@ use viaduct_fib::{
 use self::attach::{AttachPoint, Attachment, egress_filter_devices};
 pub(crate) use self::capture::SampleRing;
 pub use self::capture::{MAX_SAMPLE_LEN, PacketSample, SampleFilter};
+pub use self::dsr::DsrDrops;
 pub(crate) use self::dsr::{DsrProgram, MAGLEV_CHUNK_SLOTS, MaglevChunk, MaglevTableRef};
 pub(crate) use self::fast_path::TunnelPath;
 pub use self::fast_path::{FastPathCounters, FastPathFib};
+use self::flow_resize::OldFlowTable;
 pub(crate) use self::flow_sweep::FlowSweeper;
+pub use self::flow_sweep::FlowUsage;
 use self::flow_table::FlowTable;
 pub use self::flows::{FlowCounts, FlowKey, FlowOrigin, PacketHandler, node_number};
+pub use self::gauges::MapGauge;
 use self::heartbeat::{HeartbeatMap, map_heartbeat};
 pub(crate) use self::heartbeat::{MAX_WORKERS, WorkerHeartbeat};
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
@@ -119,7 +127,12 @@ pub(crate) struct BpfFeatures {
     pub(crate) node_ports: bool,
     /// Lets the kernel forward no pod's packets without Viaduct's nftables table.
     pub(crate) locks_all_pods: bool,
+    /// The size of the flow table, unless it is [`MIN_DEFAULT_FLOWS`].
+    pub(crate) max_flows: Option<u32>,
 }
+
+/// The smallest size of the flow table, unless one is configured.
+pub const MIN_DEFAULT_FLOWS: u32 = 131_072;
 
 /// Load-time settings of the forwarding programs.
 struct BpfLoadOptions<'a> {
@@ -151,11 +164,16 @@ pub(crate) fn has_btf() -> bool {
 }
 
 impl BpfLoadOptions<'_> {
-    fn load(&self) -> Result<Ebpf, RouterError> {
+    fn flow_capacity(&self) -> u32 {
+        let wanted = self.features.max_flows.unwrap_or(MIN_DEFAULT_FLOWS);
+        small_maps::limit().map_or(wanted, |it| it.min(wanted))
+    }
+
+    fn load(&self, is_resizing: bool) -> Result<Ebpf, RouterError> {
         let mut loader = EbpfLoader::new();
         small_maps::configure(&mut loader);
         if let Some(pins) = self.pins {
-            flow_table::pin_maps(&mut loader, pins);
+            flow_resize::pin_maps(&mut loader, pins, is_resizing);
         }
         nodeport::configure_maps(&mut loader, self.pins.filter(|_| self.features.node_ports));
         let native_peers = if self.features.native_routing {
@@ -206,6 +224,7 @@ impl BpfLoadOptions<'_> {
             .override_global("conntrack_mark", &CONNTRACK_MARK, true)
             .override_global("dnat_mark", &DNAT_MARK, true)
             .override_global("reverse_nat_mark", &REVERSE_NAT_MARK, true)
+            .map_max_entries("flow_table", self.flow_capacity())
             .map_max_entries("xsks", self.slots)
             .map_max_entries("native_peers", native_peers)
             .map_max_entries("native_leases", 2 * native_peers)
@@ -237,6 +256,10 @@ pub struct BpfDatapath {
     /// `None` if native routing is off.
     pub(crate) native: Option<NativeRouting>,
     flows: Arc<FlowTable>,
+    /// The table of another size that the previous programs use until the takeover.
+    old_flows: Option<OldFlowTable>,
+    /// The problems of loading that did not stop it.
+    pub load_warnings: Vec<RouterError>,
     /// The conntrack entries that the takeover removes.
     exported_flows: Vec<flow_table::FlowTuple>,
     /// The maps of the network policies.
@@ -326,8 +349,15 @@ impl BpfDatapath {
             Self::load_into(pins, &load, unused)
         };
         let mut loaded = load(reads_kernel);
-        if loaded.is_err() && reads_kernel {
-            loaded = load(false);
+        if reads_kernel && let Err(error) = loaded {
+            loaded = load(false).map(|mut datapath| {
+                let doing = "cannot load the eBPF programs with access to kernel memory";
+                let text = format_error_chain(&error);
+                let lines: Vec<_> = text.trim_end().lines().collect();
+                let cause = lines[lines.len().saturating_sub(4)..].join("; ");
+                datapath.load_warnings.push(RouterError::new(doing, cause));
+                datapath
+            });
         }
         if loaded.is_err() {
             remove_unused(pins);
@@ -347,7 +377,8 @@ impl BpfDatapath {
             )
         })?;
         let is_upgrade = layout1::prepare_upgrade(pins);
-        let mut ebpf = load.load()?;
+        let old_flows = OldFlowTable::open(pins, load.flow_capacity());
+        let mut ebpf = load.load(old_flows.is_some())?;
         let Some(Map::Array(data)) = ebpf.map("heartbeat") else {
             return Err(RouterError::new(
                 "cannot load the BPF programs",
@@ -356,7 +387,15 @@ impl BpfDatapath {
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
-        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, is_upgrade)?);
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, is_upgrade, old_flows.is_some())?);
+        if let Some(old) = &old_flows {
+            // The takeover copies again, and reports errors.
+            let _ = old.copy_to(&flows, true);
+        }
+        let kept_size = (flows.entries.capacity != load.flow_capacity()).then(|| {
+            let cause = "its flows would fill over half of it; restart when the node is less busy";
+            RouterError::new("cannot shrink the flow table to ebpf.max_flows", cause)
+        });
         let native = load
             .features
             .native_routing
@@ -378,6 +417,8 @@ impl BpfDatapath {
             translations: Some(NatOffload::from_ebpf(&mut ebpf, &flows)?),
             exported_flows: layout1::exported_flows(&flows),
             flows,
+            old_flows,
+            load_warnings: kept_size.into_iter().collect(),
             ebpf,
             heartbeat,
             pins: pins.to_owned(),
@@ -408,7 +449,6 @@ impl BpfDatapath {
             "upcall_usage",
             "upcall_shares",
             "scratch_space",
-            "flow_usage",
             "candidates",
             "trace_records",
         ] {
@@ -443,7 +483,7 @@ impl BpfDatapath {
     pub(crate) fn repair(&mut self) -> usize {
         self.convert_filter_to_link();
         // Without flow accounting, no observer sweeps the table. The next call retries.
-        if let Some((flows, _)) = &mut self.observed {
+        if let Some((flows, _)) = &mut self.observed && flows.is_due(true) {
             let _ = flows.sweep(|_, _| {});
         }
         let native = self.native.as_mut().map_or(0, NativeRouting::repair);

@@ -5,8 +5,7 @@
 
 use aya::EbpfLoader;
 
-const LARGE_MAPS: [&str; 8] = [
-    "flow_table",
+const LARGE_MAPS: [&str; 7] = [
     "first_paths",
     "next_hops",
     "nodes",
@@ -16,14 +15,15 @@ const LARGE_MAPS: [&str; 8] = [
     "ecmp_paths",
 ];
 
-/// In debug builds, limits the large maps to `VIADUCT_TEST_MAP_ENTRIES` entries, if that
-/// environment variable holds a number.
-pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
-    if !cfg!(debug_assertions) {
-        return;
-    }
+/// In debug builds, returns the number in the environment variable `VIADUCT_TEST_MAP_ENTRIES`.
+pub(super) fn limit() -> Option<u32> {
     let entries = std::env::var("VIADUCT_TEST_MAP_ENTRIES").ok();
-    if let Some(entries) = entries.and_then(|it| it.parse().ok()) {
+    entries.filter(|_| cfg!(debug_assertions))?.parse().ok()
+}
+
+/// Applies the limit to the large maps other than the flow table.
+pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
+    if let Some(entries) = limit() {
         for map in LARGE_MAPS {
             loader.map_max_entries(map, entries);
         }

@@ -129,14 +129,14 @@ impl BpfTestRunner {
             observability,
             reads_kernel: super::has_btf(),
         }
-        .load()?;
+        .load(false)?;
         for name in ["viaduct_tc_pod", "viaduct_tc_underlay", "viaduct_tc_behind"] {
             let loaded = classifier(&mut ebpf, name)?.load();
             loaded.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;
         }
         let loaded = xdp(&mut ebpf)?.load();
         loaded.map_err(|e| failed("cannot load viaduct_underlay")(format_error_chain(&e)))?;
-        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, false)?);
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, false, false)?);
         Ok(Self {
             devices: MirroredMap::new("devices", BpfMap::from_ebpf(&mut ebpf, "devices")?),
             vteps: MirroredMap::new("vteps", BpfMap::from_ebpf(&mut ebpf, "vteps")?),

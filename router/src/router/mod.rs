@@ -92,6 +92,7 @@ impl Router {
                 native_routing: options.native_routing,
                 node_ports: options.fast_node_ports,
                 locks_all_pods: options.locks_all_pods,
+                max_flows: Some(options.max_flows),
             },
             options.flows,
         )?;

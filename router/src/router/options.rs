@@ -66,6 +66,8 @@ pub struct RouterOptions {
     pub native_routing: bool,
     /// Whether the fast path may open external clients' connections to Services.
     pub fast_node_ports: bool,
+    /// The number of entries in the flow table.
+    pub max_flows: u32,
     /// Whether the kernel may forward pods' packets only while Viaduct's nftables table exists.
     pub locks_all_pods: bool,
 }

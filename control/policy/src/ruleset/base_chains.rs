@@ -8,13 +8,16 @@
 //! Requests that [IPVS](super::ipvs) load-balances take another path.
 
 use ipnet::IpNet;
+use viaduct_fib::KNOWN_BIT;
 use viaduct_nftables::Field::{Daddr, DaddrType, Icmpv6Type, Saddr};
 use viaduct_nftables::{Chain, Family, Field, Hook, Rule, Table, Value, priority};
 
 use super::connection_state::{
-    self, CHECK_STATE, clear_reversal, is_ambiguous, is_new, is_not_syn,
+    self, CHECK_STATE, clear_reversal, is_ambiguous, is_new, is_not_syn, is_syn,
 };
-use super::in_transit::{self, IN_TRANSIT, allow_icmp_errors, allow_pod_to_itself, is_reply};
+use super::in_transit::{
+    self, IN_TRANSIT, allow_expected, allow_icmp_errors, allow_pod_to_itself, is_reply,
+};
 use super::names::{SELECTED, for_family};
 use super::variant::{ChainVariant, PeerRole};
 use super::{interlock, offload};
@@ -82,6 +85,7 @@ fn to_host() -> Chain {
         // There is no second evaluation here, so a denial must be final.
         is_ambiguous().then(&clear_reversal()),
     ];
+    rules.extend(allow_expected());
     rules.extend(ChainVariant::Request.dispatch_opposite(PeerRole::Server));
     Chain::new(rules)
 }
@@ -100,6 +104,7 @@ fn forwarded() -> Chain {
         offload::mark_generation(),
         Rule::new().jump(IN_TRANSIT),
         is_new().jump(AUDIT),
+        (offload::has_flow_mark(KNOWN_BIT).then(&is_syn())).jump(AUDIT),
     ])
 }
 

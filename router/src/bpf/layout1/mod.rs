@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
-use aya::maps::{MapData, MapInfo};
+use aya::maps::MapInfo;
 use aya::programs::ProgramInfo;
 use ipnet::IpNet;
 use libbpf_rs::libbpf_sys::{BPF_F_NO_PREALLOC, bpf_map_create_opts};
@@ -51,11 +51,6 @@ type Translated = [u32; 4];
 
 fn pin(pins: &Path, name: &str) -> PathBuf {
     pins.join(format!("{HOOK_MAP}translated_{name}-1"))
-}
-
-fn open<K: aya::Pod, V: aya::Pod>(pin: &Path) -> io::Result<BpfMap<K, V>> {
-    let map = MapData::from_pin(pin).map_err(io::Error::other)?;
-    BpfMap::new(map).map_err(io::Error::other)
 }
 
 /// Returns whether the attached programs are those of a release without a flow table. If so,
@@ -116,7 +111,14 @@ impl BpfDatapath {
     ) -> Vec<RouterError> {
         // The second pass finds the connections that opened during the first, and the same errors.
         let _ = self.import_connections(namespaces, cluster);
+        let old = self.old_flows.take();
+        let frozen = old.as_ref().map_or(Ok(()), |it| it.freeze(&self.flows));
         let mut failed = self.take_over();
+        let retired = old.map_or(Ok(()), |it| it.retire(&self.flows, &self.pins));
+        if let Err(error) = frozen.and(retired) {
+            let doing = "cannot resize the flow table, so idle connections may break";
+            failed.push(RouterError::new(doing, error.to_string()));
+        }
         if let Err(error) = self.import_connections(namespaces, cluster) {
             let doing = "cannot import all open connections, so idle ones may break";
             failed.push(RouterError::new(doing, error.to_string()));
@@ -157,7 +159,7 @@ impl BpfDatapath {
             .collect();
         let maps = MAPS[..2].iter().map(|name| pin(&self.pins, name));
         for map in maps.filter(|it| it.exists()) {
-            open(&map)?.read_batches(1024, |tuples, flows: &[Translated]| {
+            BpfMap::from_pin(&map)?.read_batches(1024, |tuples, flows: &[Translated]| {
                 let is_open =
                     |seen| seen & SEEN_RST == 0 && seen & SEEN_BOTH_FINS != SEEN_BOTH_FINS;
                 let open = tuples.iter().zip(flows).filter(|(_, it)| is_open(it[1]));
@@ -180,7 +182,7 @@ impl BpfDatapath {
     /// # Errors
     /// Fails if a map or a conntrack entry cannot be written.
     pub fn export_connections(&self) -> io::Result<()> {
-        let state = |entry: &FlowEntry| entry.ends[0].state.max(entry.ends[1].state);
+        let state = |entry: &FlowEntry| entry.states()[1];
         let dnated = list(&self.flows, |_, it| {
             it.owner == OWNER_DNAT && state(it) < END_DONE
         })?;
@@ -225,7 +227,7 @@ fn create<K: aya::Pod, V: aya::Pod>(
     MapHandle::create(kind, Some("layout1"), key, value, capacity, &options)
         .and_then(|mut map| map.pin(pin))
         .map_err(io::Error::other)?;
-    open(pin)
+    BpfMap::from_pin(pin)
 }
 
 /// Writes the maps of layout 1, unless they would be empty. The release then creates them.

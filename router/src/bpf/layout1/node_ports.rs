@@ -8,8 +8,9 @@ use std::time::Duration;
 use libbpf_rs::MapType;
 use zerocopy::{FromBytes, IntoBytes, transmute};
 
-use super::{create, open};
+use super::create;
 use crate::bpf::flow_table::{FlowCommand, FlowOperation, FlowTable, FlowTuple};
+use crate::bpf::maps::BpfMap;
 use crate::bpf::nodeport::{self, NodePortConnection, State};
 use crate::pins::HOOK_MAP;
 
@@ -36,7 +37,7 @@ pub(super) fn import(pins: &Path, commands: &mut Vec<FlowCommand>) -> io::Result
     if !is_pinned(pins) {
         return Ok(());
     }
-    open(&pin_paths(pins)[0])?.read_batches(1024, |tuples, values: &[Bytes]| {
+    BpfMap::from_pin(&pin_paths(pins)[0])?.read_batches(1024, |tuples, values: &[Bytes]| {
         for (&tuple, &value) in tuples.iter().zip(values) {
             let Connection(nat_tuple, opened_ns, state) = transmute!(value);
             let connection = NodePortConnection {

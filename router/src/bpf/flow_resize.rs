@@ -1,0 +1,132 @@
+//! Moves the pinned flow table to a map of another size, without losing a flow.
+//!
+//! The previous agent's programs use the old map until the takeover, which replaces them one by one.
+//! Both tables pretend to be full meanwhile, so conntrack takes the new flows, whichever program
+//! sees them. The new maps get the old ones' pins at the end.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::{fs, io};
+
+use aya::EbpfLoader;
+
+use super::flow_table::{
+    FlowEntry, FlowOperation, FlowTable, FlowTuple, PINNED_MAPS, ShareTable, pin_paths,
+};
+use super::maps::BpfMap;
+
+/// An entry count that leaves no room in any table.
+const FROZEN: i64 = 1 << 40;
+
+/// The pinned table, if this agent replaces it.
+pub(super) struct OldFlowTable {
+    entries: BpfMap<FlowTuple, FlowEntry>,
+    usage: BpfMap<u32, ShareTable>,
+}
+
+fn new_pin_paths(pins: &Path) -> [PathBuf; 2] {
+    pin_paths(pins).map(|mut path| {
+        path.as_mut_os_string().push("-new");
+        path
+    })
+}
+
+/// Configures the loader to reuse or pin the table in `pins`, or to pin one beside it.
+pub(super) fn pin_maps(loader: &mut EbpfLoader<'_>, pins: &Path, is_resizing: bool) {
+    let paths = if is_resizing {
+        new_pin_paths
+    } else {
+        pin_paths
+    };
+    for (map, path) in PINNED_MAPS.into_iter().zip(paths(pins)) {
+        loader.map_pin_path(map, path);
+    }
+}
+
+impl OldFlowTable {
+    /// Opens the table in `pins`, unless it has this capacity, or too many flows for it.
+    pub(super) fn open(pins: &Path, capacity: u32) -> Option<Self> {
+        for abandoned in new_pin_paths(pins) {
+            let _ = fs::remove_file(abandoned);
+        }
+        let [entries, usage] = pin_paths(pins);
+        let old = Self {
+            entries: BpfMap::from_pin(&entries).ok()?,
+            usage: BpfMap::from_pin(&usage).ok()?,
+        };
+        let (size, used) = (old.entries.capacity, old.usage.get(&0).ok()??.entries);
+        let is_frozen = used > FROZEN / 2;
+        let fits = capacity > size || used <= (capacity / 2).into();
+        (is_frozen || (capacity != size && fits)).then_some(old)
+    }
+
+    /// Copies the flows that `new` lacks, or has in an older state. Only the first pass copies
+    /// counters and fast `NodePort` connections, because the agent takes those out of `new`.
+    pub(super) fn copy_to(&self, new: &FlowTable, is_first: bool) -> io::Result<()> {
+        let mut lost = 0;
+        self.entries.read_batches(512, |keys, entries| {
+            let mut missing = Vec::new();
+            for (key, entry) in keys.iter().zip(entries) {
+                if is_first {
+                    missing.push(FlowOperation::Add.on(*key, entry));
+                } else if !key.is_node_port() {
+                    match new.get(key)? {
+                        None => missing.push(FlowOperation::Add.on(*key, &drained(entry))),
+                        Some(copy) if is_outdated(&copy, entry) => {
+                            new.entries.write(key, &drained(entry))?;
+                        }
+                        Some(_) => {}
+                    }
+                }
+            }
+            lost += new.run(&missing)?;
+            Ok(())
+        })?;
+        let usage = ShareTable::read(&self.usage)?;
+        let marks = (0..).zip(&usage.shares).map(|(share, it)| {
+            let marks = FlowEntry {
+                share,
+                generation: it.uses_conntrack,
+                opened_ns: it.overflow_ns,
+                ..FlowEntry::default()
+            };
+            FlowOperation::MarkShare.on(FlowTuple::default(), &marks)
+        });
+        new.run(&marks.collect::<Vec<_>>())?;
+        match lost {
+            0 => Ok(()),
+            _ => Err(io::Error::other(format!("no room for {lost} flows"))),
+        }
+    }
+
+    /// Prepares the takeover.
+    pub(super) fn freeze(&self, new: &FlowTable) -> io::Result<()> {
+        let mut usage = ShareTable::read(&self.usage)?;
+        usage.entries = FROZEN;
+        self.usage.write(&0, &usage)?;
+        self.copy_to(new, false)
+    }
+
+    /// Completes the move, once no program uses this table.
+    pub(super) fn retire(self, new: &FlowTable, pins: &Path) -> io::Result<()> {
+        let copied = self.copy_to(new, false);
+        new.is_resizing.store(false, Ordering::SeqCst);
+        let mut pins = new_pin_paths(pins).into_iter().zip(pin_paths(pins));
+        copied.and(pins.try_for_each(|(from, to)| fs::rename(from, to)))
+    }
+}
+
+/// Several packets can have the same coarse time, so the states break a tie.
+fn is_outdated(copy: &FlowEntry, entry: &FlowEntry) -> bool {
+    let progress = |it: &FlowEntry| (it.opened_ns, it.last_active_ns(), it.states(), it.owner);
+    progress(copy) < progress(entry)
+}
+
+fn drained(entry: &FlowEntry) -> FlowEntry {
+    let mut entry = *entry;
+    (entry.nat_packets, entry.nat_bytes) = (0, 0);
+    for end in &mut entry.ends {
+        (end.packets, end.bytes) = (0, 0);
+    }
+    entry
+}

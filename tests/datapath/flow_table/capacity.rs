@@ -1,0 +1,148 @@
+//! Tests the flow table under pressure, and its resizing.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use viaduct_api::flows::Flows;
+
+use super::{Cluster, PORT, Pair, SERVICES, TIMEOUT, bpftool};
+use crate::common::Transport::{Tcp, Udp};
+use crate::common::{Pod, SMALL, TestAgent, decode, socket_address, wait_for};
+
+/// Longer than a UDP flow needs to become a stream, and than an idle NAT entry lasts.
+const STREAM_TIME: Duration = Duration::from_millis(4500);
+
+impl Cluster {
+    /// Restarts the agents with tables of `size` entries.
+    fn resize(agents: &mut [TestAgent], size: u32) {
+        for agent in agents {
+            agent.stop();
+            let config = std::fs::read_to_string(agent.file()).unwrap();
+            let lines: Vec<_> = config
+                .lines()
+                .filter(|it| !it.starts_with("max_flows"))
+                .collect();
+            std::fs::write(agent.file(), lines.join("\n")).unwrap();
+            agent.edit_config("[hooks]\n", &format!("[hooks]\nmax_flows = {size}\n"));
+            agent.start();
+        }
+    }
+
+    fn entries(&self, node: u8) -> u64 {
+        let usage = self
+            .table_pin(node)
+            .with_file_name("hooks-map-flow_usage-3");
+        let entries = &bpftool("dump", &usage)[0]["formatted"]["value"]["entries"];
+        entries.as_u64().unwrap()
+    }
+}
+
+#[test]
+fn finished_flows_yield_to_new_ones() {
+    let mut cluster = Cluster::start(None);
+    Cluster::resize(&mut cluster.0.agents, 1024);
+    cluster.isolate();
+    let [client, other, _, far] = &cluster.0.pods;
+    let [own, vip] = [&*far.v4(), SERVICES[1][0]].map(|it| socket_address(it, PORT));
+    for node in &cluster.0.nodes {
+        for timeout in ["udp_timeout", "udp_timeout_stream"] {
+            (node.namespace).run(&format!(
+                "sysctl -w net.netfilter.nf_conntrack_{timeout}=600"
+            ));
+        }
+    }
+    let mut kept = cluster.open_all(Udp, 10_000);
+    sleep(STREAM_TIME);
+    kept.iter().for_each(Pair::check);
+    kept.extend(cluster.open_all(Tcp, 11_000));
+    let query = |pod: &Pod, port, to| {
+        let server = far
+            .namespace
+            .flow(Udp, socket_address(&pod.v4(), port), PORT);
+        let pair = Pair([server, pod.namespace.flow(Udp, to, port)].map(|it| it.unwrap().socket));
+        pair.send_from(1);
+        pair
+    };
+    kept.push(query(other, 12_000, own));
+    let answered = query(client, 13_000, vip);
+    answered.send_from(0);
+
+    for first in (20_000..21_500).step_by(150) {
+        (first..first + 150).for_each(|port| query(client, port, own).send_from(0));
+        wait_for("room", || (1..=2).all(|node| cluster.entries(node) < 320));
+    }
+    for agent in &cluster.0.agents {
+        let flows: Flows = decode(&agent.command("flows --json --pod veth-other").1);
+        assert_eq!(flows.overflow_packets, 0);
+    }
+    assert!(!cluster.is_in_table(20_000) && cluster.is_in_table(21_499));
+    kept.iter().for_each(Pair::check);
+
+    // Conntrack still has the NAT of an evicted flow.
+    wait_for("the eviction", || !cluster.is_in_table(13_000));
+    cluster.0.bed.manifest("policy.yaml", "");
+    wait_for("the end of the policy", || {
+        far.namespace.ping(&client.v4(), 1, 56) == 1
+    });
+    answered.check();
+}
+
+#[test]
+fn resizing_loses_no_connection() {
+    let mut cluster = Cluster::start(None);
+    cluster.isolate();
+    let mut idle = cluster.open_all(Tcp, 10_000);
+    idle.extend(cluster.open_all(Udp, 11_000));
+    for (size, first_port) in [(2048, 20_000), (4096, 21_000)] {
+        let [client, _, _, far] = &cluster.0.pods;
+        let targets = [&*far.v4(), SERVICES[1][0]].map(|it| socket_address(it, PORT));
+        let is_done = AtomicBool::new(false);
+        let opened: Vec<_> = scope(|scope| {
+            let opener = scope.spawn(|| {
+                let ports = (first_port..first_port + 200).zip(targets.iter().cycle());
+                let ports = ports.take_while(|_| !is_done.load(Ordering::Relaxed));
+                let pairs = ports.map(|(port, to)| {
+                    sleep(Duration::from_millis(15));
+                    Pair::open(Tcp, (client, port), (far, targets[0]), *to)
+                });
+                pairs.collect()
+            });
+            Cluster::resize(&mut cluster.0.agents, size);
+            is_done.store(true, Ordering::Relaxed);
+            opener.join().unwrap()
+        });
+        assert_eq!(bpftool("show", &cluster.table_pin(1))["max_entries"], size);
+        idle.iter().chain(&opened).for_each(Pair::check);
+    }
+    let _new = cluster.open_all(Tcp, 12_000);
+    assert!(cluster.is_in_table(12_000) && !cluster.is_in_conntrack(12_000));
+}
+
+/// A busy resolver reuses each port, so that conntrack soon has a stream for every one.
+#[test]
+fn a_reused_port_reaches_its_backend_on_the_fast_path() {
+    let cluster = Cluster::start(None);
+    let ([client, _, _, far], node) = (&cluster.0.pods, &cluster.0.nodes[0].namespace);
+    let _server = far.namespace.serve("server", &[PORT]);
+    let query = || {
+        for service in SERVICES[1] {
+            let flow = client
+                .namespace
+                .flow(Udp, socket_address(service, PORT), 10_000);
+            flow.unwrap().exchange([SMALL; 2], TIMEOUT).expect(service);
+        }
+    };
+    let streams = || {
+        let table = node.run("cat /proc/net/nf_conntrack");
+        let is_stream = |it: &&str| it.contains("sport=10000 ") && it.contains("ASSURED");
+        table.lines().filter(is_stream).count()
+    };
+    wait_for("the streams", || {
+        query();
+        sleep(STREAM_TIME);
+        streams() == 2
+    });
+    node.run("nft add table inet own { chain f { type filter hook forward priority 0 ; udp dport 9000 drop ; } ; }");
+    query();
+}
