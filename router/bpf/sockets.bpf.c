@@ -22,6 +22,13 @@
 // The number of attempts to read a Service entry that keeps changing.
 #define MAX_READ_ATTEMPTS 4
 
+// Set by the loader: 1 if the kernel has bpf_skc_to_mptcp_sock(), which needs Linux 5.19 and BTF.
+volatile const __u32 has_mptcp = 0;
+
+struct sock_common {
+	volatile unsigned char skc_state;
+} __attribute__((preserve_access_index));
+
 // The backends of a Service address. A group is immutable: other backends make a new group.
 struct service_map_entry {
 	__u32 group;
@@ -95,7 +102,8 @@ static __always_inline bool l4_addr_equal(const struct l4_addr *a, const struct 
 	       a->protocol == b->protocol;
 }
 
-// Returns the address that the system call takes or returns.
+// Returns the address that the system call takes or returns. The low byte of IPPROTO_MPTCP is
+// IPPROTO_TCP.
 static __always_inline struct l4_addr get_user_addr(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
 	struct l4_addr addr = { .port = ctx->user_port, .protocol = ctx->protocol };
@@ -231,7 +239,7 @@ static __always_inline bool connect_to_service(struct bpf_sock_addr *ctx, bool i
 	return true;
 }
 
-static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
+static __always_inline void redirect_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
 	struct l4_addr service = get_user_addr(ctx, is_ipv6);
 	struct service_map_entry entry;
@@ -247,10 +255,28 @@ static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
 			bpf_map_delete_elem(&chosen, &key);
 		} else if (entry.backend_count && netns_is_balanced(ctx) &&
 			   connect_to_service(ctx, is_ipv6, &service, &entry)) {
-			return ALLOW;
+			return;
 		}
 	}
 	bpf_sk_storage_delete(&peers, ctx->sk);
+}
+
+// With MPTCP, this hook gets each subflow's socket, but getpeername() gets the application's.
+static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct sock_common *mptcp = has_mptcp ? (void *)bpf_skc_to_mptcp_sock(ctx->sk) : 0;
+	struct socket_translation *translation;
+
+	// A further subflow joins the backend of the first one.
+	if (mptcp && mptcp->skc_state != BPF_TCP_CLOSE && mptcp->skc_state != BPF_TCP_SYN_SENT)
+		return ALLOW;
+	redirect_connect(ctx, is_ipv6);
+	if (!mptcp)
+		return ALLOW;
+	bpf_sk_storage_delete(&peers, mptcp);
+	translation = bpf_sk_storage_get(&peers, ctx->sk, 0, 0);
+	if (translation)
+		bpf_sk_storage_get(&peers, mptcp, translation, BPF_SK_STORAGE_GET_F_CREATE);
 	return ALLOW;
 }
 

@@ -1,5 +1,6 @@
 //! Tests socket load balancing: which backend a socket reaches, and which peer address it sees.
 
+mod parity;
 mod rig;
 
 use std::collections::{BTreeMap, BTreeSet};

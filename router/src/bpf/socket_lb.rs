@@ -14,6 +14,7 @@ use viaduct_ir::{Frontend, Protocol};
 
 use super::keys::to_mapped_octets;
 use super::link::replace_program;
+use super::gauges::{LruGauges, MapGauge};
 use super::maps::{BpfMap, MirroredHash, RepairMap};
 use super::mirror::MapOps;
 use super::{failed, format_error_chain};
@@ -129,6 +130,7 @@ impl SocketPeerKey {
 /// The loaded socket load balancing programs and their maps.
 pub(crate) struct SocketPrograms {
     ebpf: Ebpf,
+    _gauges: LruGauges,
     pub(crate) frontends: MirroredHash<L4Addr, ServiceMapEntry>,
     pub(crate) backends: MirroredHash<GroupIndexKey, L4Addr>,
     pub(crate) members: MirroredHash<GroupMemberKey, u32>,
@@ -151,10 +153,23 @@ impl SocketPrograms {
         backends: u32,
         balance: bool,
     ) -> Result<Self, RouterError> {
-        let balances = u32::from(balance);
+        // Only the verifier knows whether the kernel has the helper for MPTCP.
+        let load = |has_mptcp| Self::load_with(pins, services, backends, balance, has_mptcp);
+        load(true).or_else(|_| load(false))
+    }
+
+    fn load_with(
+        pins: &Path,
+        services: u32,
+        backends: u32,
+        balance: bool,
+        has_mptcp: bool,
+    ) -> Result<Self, RouterError> {
+        let (balances, has_mptcp) = (u32::from(balance), u32::from(has_mptcp));
         let mut loader = EbpfLoader::new();
         loader
             .override_global("balances_by_load", &balances, true)
+            .override_global("has_mptcp", &has_mptcp, true)
             .map_max_entries("frontends", services)
             .map_max_entries("backends", backends)
             .map_max_entries("members", backends)
@@ -182,10 +197,11 @@ impl SocketPrograms {
             result.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;
         }
         Ok(Self {
-            frontends: MirroredHash::from_ebpf(&mut ebpf, "frontends")?,
-            backends: MirroredHash::from_ebpf(&mut ebpf, "backends")?,
-            members: MirroredHash::from_ebpf(&mut ebpf, "members")?,
-            namespaces: MirroredHash::from_ebpf(&mut ebpf, "namespaces")?,
+            _gauges: MapGauge::of_lru_maps(&ebpf, "socket_lb"),
+            frontends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/frontends")?,
+            backends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/backends")?,
+            members: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/members")?,
+            namespaces: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/namespaces")?,
             answers: BpfMap::from_ebpf(&mut ebpf, "answers")?,
             connections: BpfMap::from_ebpf(&mut ebpf, "connections")?,
             ebpf,
