@@ -4,6 +4,7 @@ mod antispoof;
 mod big_tcp;
 mod burst;
 mod clsact;
+mod conntrack_parity;
 mod exceptions;
 mod flow_lookups;
 mod flow_table;
