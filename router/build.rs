@@ -8,6 +8,7 @@ fn main() {
     compile::compile("bpf/udp_flows.bpf.c", "udp_flows.bpf.o");
     compile::compile("bpf/sockets.bpf.c", "sockets.bpf.o");
     compile::compile("bpf/dsr.bpf.c", "dsr.bpf.o");
+    compile::compile("bpf/dsr_conntrack.bpf.c", "dsr_conntrack.bpf.o");
     compile::compile("bpf/encryption.bpf.c", "encryption.bpf.o");
     compile::compile("bpf/confinement.bpf.c", "confinement.bpf.o");
 }

@@ -18,6 +18,10 @@
 #include "marks.h"
 #include "parse.h"
 
+#ifndef HAS_CONNTRACK_KFUNCS
+#define is_conntrack_reply(skb, pkt) false
+#endif
+
 #define MAX_SERVICES 65536
 #define MAX_MAGLEV_CHUNKS 1048576
 #define MAX_MEMBERS 262144
@@ -141,8 +145,8 @@ static __always_inline bool keeps_node(const struct dsr_flow_key *flow, const st
 }
 
 // Selects the node for a client's packet. Returns false if DSR does not apply.
-static __always_inline bool select_node(const struct packet_info *pkt, bool is_syn,
-					struct ip_addr *node)
+static __always_inline bool select_node(struct __sk_buff *skb, const struct packet_info *pkt,
+					bool is_syn, struct ip_addr *node)
 {
 	struct dsr_flow_key flow = {
 		.service = {
@@ -154,20 +158,30 @@ static __always_inline bool select_node(const struct packet_info *pkt, bool is_s
 	};
 	void *map = pkt->protocol == IPPROTO_TCP ? (void *)&flows : &udp_flows;
 	struct ip_addr *tracked;
+	bool is_kept;
 
 	__builtin_memcpy(&flow.service.address, &pkt->daddr, 16);
 	tracked = is_syn ? 0 : bpf_map_lookup_elem(map, &flow);
-	if (tracked && keeps_node(&flow, tracked)) {
+	is_kept = tracked && keeps_node(&flow, tracked);
+	if (is_kept) {
 		*node = *tracked;
-		return true;
-	}
-	if (!maglev_lookup(&flow, flow_hash(pkt), node)) {
+		// Entries never expire, so an outgoing connection can reuse the tuple. In TCP, its first
+		// reply is a SYN-ACK or an RST.
+		if (pkt->protocol == IPPROTO_TCP && !(pkt->tcp_flags & (TCP_SYN | TCP_RST)))
+			return true;
+	} else if (!maglev_lookup(&flow, flow_hash(pkt), node)) {
 		// An earlier connection may have left an entry for the same tuple.
 		if (is_syn)
 			bpf_map_delete_elem(&flows, &flow);
 		return false;
 	}
-	bpf_map_update_elem(map, &flow, node, BPF_ANY);
+	if (!is_syn && is_conntrack_reply(skb, pkt)) {
+		bpf_map_delete_elem(map, &flow);
+		*node = (struct ip_addr){};
+		return false;
+	}
+	if (!is_kept)
+		bpf_map_update_elem(map, &flow, node, BPF_ANY);
 	return true;
 }
 
@@ -225,7 +239,7 @@ static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_i
 	if (!path || pkt->ttl <= 1)
 		return TC_ACT_UNSPEC;
 	if (pkt->length > MAX_INNER_LEN)
-		return skb->gso_size ? TC_ACT_SHOT : TC_ACT_UNSPEC;
+		return skb->gso_size ? dsr_drop(DSR_GRO_TOO_LONG) : TC_ACT_UNSPEC;
 	tos = path->copies_dscp ? pkt->tos : path->tos | (pkt->tos & ECN_MASK);
 	wire_len = measure_segments(pkt, skb->gso_size);
 	if (wire_len > path->inner_mtu)
@@ -235,6 +249,8 @@ static __always_inline int tunnel_to_node(struct __sk_buff *skb, struct packet_i
 		ret = encapsulate(skb, pkt, path, tos, sport, false);
 	else
 		ret = encapsulate(skb, pkt, path, tos, sport, true);
+	if (ret == TC_ACT_SHOT)
+		return dsr_drop(DSR_REWRITE_FAILED);
 	return ret == TC_ACT_OK ? bpf_redirect_neigh(skb->ifindex, 0, 0, 0) : ret;
 }
 
@@ -264,10 +280,10 @@ int viaduct_dsr(struct __sk_buff *skb)
 		follow_first_fragment(skb, &datagram, &node);
 	else if (is_icmp_error(&pkt))
 		is_dsr = parse_icmp_error(eth + 1, end, &pkt, &quoted_flow) &&
-			 select_node(&quoted_flow, false, &node);
+			 select_node(skb, &quoted_flow, false, &node);
 	else if (pkt.protocol == IPPROTO_TCP ||
 		 (pkt.protocol == IPPROTO_UDP && pkt.ports[1] != tunnel_port))
-		is_dsr = select_node(&pkt, is_initial_syn(&pkt), &node);
+		is_dsr = select_node(skb, &pkt, is_initial_syn(&pkt), &node);
 	if (pkt.is_fragment && !pkt.is_later_fragment) {
 		held = record_first_fragment(&datagram, &node);
 		if (held && !is_local_node(&node))

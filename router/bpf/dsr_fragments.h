@@ -114,16 +114,17 @@ static __always_inline __u32 record_first_fragment(const struct datagram_key *ke
 static __always_inline int replay_fragments(struct __sk_buff *skb, struct datagram_key *key,
 					    __u32 held)
 {
-	bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS);
+	if (bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS))
+		dsr_drop(DSR_REWRITE_FAILED);
 	for (__u32 i = 1; i <= MAX_HELD_PER_DATAGRAM && i <= held; i++) {
 		const struct held_frame *frame;
 
 		key->held_index = i;
 		frame = bpf_map_lookup_elem(&held_frames, key);
 		if (!frame || bpf_skb_change_tail(skb, frame->len, 0) ||
-		    bpf_skb_store_bytes(skb, 0, frame->bytes, verified_len(frame->len, MAX_HELD_LEN), 0))
-			break;
-		bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS);
+		    bpf_skb_store_bytes(skb, 0, frame->bytes, verified_len(frame->len, MAX_HELD_LEN), 0) ||
+		    bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS))
+			return dsr_drop(DSR_REWRITE_FAILED);
 	}
 	return TC_ACT_STOLEN;
 }

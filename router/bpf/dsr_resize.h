@@ -19,6 +19,21 @@
 #define ERROR_TTL 64
 #define IPV4_HEADERS_LEN (ETH_HLEN + sizeof(struct iphdr))
 
+// Indexes `dsr_drops`. router/src/bpf/dsr.rs depends on the order.
+enum dsr_drop_reason { DSR_TOO_BIG, DSR_GRO_TOO_LONG, DSR_REWRITE_FAILED, NUM_DSR_DROP_REASONS };
+
+DEFINE_PERCPU_ARRAY(dsr_drops, NUM_DSR_DROP_REASONS, __u64);
+
+// Counts a drop, and returns its tc action.
+static __always_inline int dsr_drop(__u32 reason)
+{
+	__u64 *count = bpf_map_lookup_elem(&dsr_drops, &reason);
+
+	if (count)
+		(*count)++;
+	return TC_ACT_SHOT;
+}
+
 struct too_big {
 	__u8 type, code;
 	__u16 checksum;
@@ -79,6 +94,8 @@ static __always_inline int reply_too_big(struct __sk_buff *skb, const struct pac
 	__u8 macs[2 * ETH_ALEN];
 	__u32 sum = 0;
 
+	// The packet is lost, whether or not the error can be sent.
+	dsr_drop(DSR_TOO_BIG);
 	// No error is sent about a later fragment, or to a multicast address (RFC 1812, 4.3.2.7).
 	if (!error || pkt->is_later_fragment ||
 	    (pkt->is_ipv6 ? pkt->saddr.bytes[0] == 0xff : pkt->saddr.bytes[12] >= 0xe0) ||
@@ -158,10 +175,10 @@ static __always_inline int fragment_or_reply(struct __sk_buff *skb, const struct
 	if ((frag_off & IP_OFFSET) + first / 8 > IP_OFFSET ||
 	    !(pkt->is_fragment || clear_offloads(skb)) || !write_ipv4(skb, &ip, payload, first) ||
 	    bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS))
-		return TC_ACT_SHOT;
+		return dsr_drop(DSR_REWRITE_FAILED);
 	ip.frag_off = bpf_htons(frag_off + first / 8);
 	if (!write_ipv4(skb, &ip, payload + verified_len(first, MAX_PAYLOAD_LEN), len - first))
-		return TC_ACT_SHOT;
+		return dsr_drop(DSR_REWRITE_FAILED);
 	return bpf_redirect(skb->ifindex, BPF_F_INGRESS);
 }
 

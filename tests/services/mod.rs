@@ -1,6 +1,8 @@
 //! Tests of Services and load-balancer IPs.
 
+mod conntrack_quota;
 mod dsr_fragments;
+mod dsr_replies;
 mod fast_node_ports;
 mod foreign_dnat;
 mod load_balancer;

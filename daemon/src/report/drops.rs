@@ -10,10 +10,11 @@ use viaduct_api::drops::{DeniedBy, DropRow, DropVerdict, Drops};
 use viaduct_fib::PortId;
 use viaduct_model::ObjectName;
 use viaduct_policy::{Direction, selecting_policies};
-use viaduct_router::{BpfVerdictCounts, DropReason, Router, SocketTotals};
+use viaduct_router::{BpfVerdictCounts, DropReason, DsrDrops, Router, SocketTotals};
 
 use super::ReportView;
 use super::conntrack::{self, CONNTRACK, QUOTA};
+use super::dsr::dsr_drops;
 use crate::datapath::counter_history::{CounterSample, WorkerSample};
 use crate::ipcache::PodLookup;
 use crate::process::procfs;
@@ -97,7 +98,8 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
         }
     }
     let all = DropRowPort::named(ALL);
-    for (reason, packets, meaning) in bpf_drops(router.programs.outcomes()) {
+    let in_ebpf = bpf_drops(router.programs.outcomes()).into_iter();
+    for (reason, packets, meaning) in in_ebpf.chain(dsr_drops(view.dsr_drops)) {
         list.push(row(&all, DropVerdict::Xdp, reason, packets, meaning));
     }
     let (reason, meaning) = CONNTRACK;
@@ -109,8 +111,7 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
 
 /// Returns the packets that the qdiscs of the named port have dropped.
 pub(super) fn shaping_drops(view: &ReportView<'_>, port: &str) -> [(DropReason, u64); 2] {
-    let fallback = view.agent.slow_path.as_ref();
-    let drops = fallback.and_then(|it| it.shaping_drops.get(port).copied());
+    let drops = view.agent.shaping.drops.get(port).copied();
     let drops = drops.unwrap_or_default();
     [
         (DropReason::RateFromPod, drops.from_pod),
@@ -352,6 +353,7 @@ pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
         }
         let sockets = socket_drops(SocketTotals::default());
         if [CONNTRACK.0, QUOTA.0].contains(&named)
+            || (dsr_drops(DsrDrops::default()).iter()).any(|it| it.0 == named)
             || sockets.iter().any(|(_, name, ..)| *name == named)
         {
             bail!(

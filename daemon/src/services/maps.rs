@@ -19,7 +19,7 @@ use tokio::task::{JoinError, spawn_blocking};
 use viaduct_agent::{AgentStatus, StatusHandle};
 use viaduct_config::{Config, ForwardingMode};
 use viaduct_ir::{Frontend, Services, changes};
-use viaduct_router::{DsrBalancer, SocketLb};
+use viaduct_router::{DsrBalancer, DsrDrops, SocketLb};
 use viaduct_services::{Mechanism, ServiceNode, ServicePlan};
 
 use super::dsr::DsrState;
@@ -43,6 +43,8 @@ pub(crate) struct ServiceMaps {
     /// The last Services that both nftables and the maps had.
     programmed: watch::Sender<Services>,
     pub(crate) problems: ProblemList,
+    /// The counters as of the last sync, for which a report must not wait.
+    pub(crate) dsr_drops: watch::Sender<DsrDrops>,
 }
 
 /// The programs that are loaded apart from the tc programs.
@@ -74,6 +76,7 @@ impl ServiceMaps {
             programs: Arc::default(),
             programmed: watch::Sender::default(),
             problems: ProblemList::default(),
+            dsr_drops: watch::Sender::default(),
         }
     }
 
@@ -173,6 +176,9 @@ impl ServiceMaps {
         if node.dsr {
             let synced = dsr.sync(&self.pins, &plan.dsr, state, agent);
             problems.extend(synced.unwrap_or_else(|error| vec![format!("{error:#}")]));
+            if let Some(loaded) = &dsr.loaded {
+                self.dsr_drops.send_replace(loaded.drops());
+            }
         }
         let has_starting_pods = sockets.scanner.has_starting_pods();
         (problems, has_starting_pods.then_some(STARTUP_SCAN_INTERVAL))

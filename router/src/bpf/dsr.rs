@@ -2,8 +2,10 @@
 //! `router/bpf/dsr.bpf.c`.
 
 use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
+use aya::maps::{MapData, PerCpuArray};
 use aya::programs::links::{FdLink, LinkOrder};
 use aya::programs::tc::TcAttachOptions;
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
@@ -12,7 +14,9 @@ use ipnet::IpNet;
 use viaduct_fib::DSR_MARK;
 
 use super::fast_path::TunnelPath;
+use super::gauges::{LruGauges, MapGauge};
 use super::keys::to_mapped_octets;
+use super::libbpf::SharedMaps;
 use super::link::replace_program;
 use super::maps::{MirroredHash, RepairMap};
 use super::{GroupIndexKey, L4Addr, classifier, failed, format_error_chain};
@@ -24,6 +28,34 @@ const PROGRAM: &str = "viaduct_dsr";
 const LAYOUT_VERSION: u32 = 1;
 /// The number of Maglev table slots in one map entry.
 pub(crate) const MAGLEV_CHUNK_SLOTS: u32 = 64;
+
+/// The maps that `dsr_conntrack.bpf.c` shares.
+const MAPS: [&str; 13] = [
+    ".rodata",
+    "datagrams",
+    "dsr_drops",
+    "flows",
+    "frontends",
+    "group_nodes",
+    "held_frames",
+    "maglev_chunks",
+    "members",
+    "node_paths",
+    "node_prefixes",
+    "packet_copy",
+    "udp_flows",
+];
+
+/// The clients' packets that the DSR program has dropped (`enum dsr_drop_reason`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DsrDrops {
+    /// Packets that exceed the tunnel's MTU, and must not be fragmented.
+    pub too_big: u64,
+    /// GRO packets that are too long for the outer length field.
+    pub gro_too_long: u64,
+    /// Packets that could not be encapsulated, fragmented or replayed.
+    pub rewrite_failed: u64,
+}
 
 /// A reference to a Service's Maglev lookup table, made of the backend group ID and the size of the
 /// table (`struct maglev_table_ref`).
@@ -79,6 +111,9 @@ impl From<IpNet> for SourcePrefixKey {
 /// The loaded DSR program and its maps.
 pub(crate) struct DsrProgram {
     ebpf: Ebpf,
+    /// The variant that recognises replies by conntrack, or the reason why it cannot be loaded.
+    with_conntrack: Result<OwnedFd, String>,
+    _gauges: LruGauges,
     pub(crate) frontends: MirroredHash<L4Addr, MaglevTableRef>,
     pub(crate) maglev_chunks: MirroredHash<GroupIndexKey, MaglevChunk>,
     /// Maps each backend to the underlay IP address of the node that hosts the backend. An all-zero
@@ -109,12 +144,14 @@ impl DsrProgram {
         let loaded = classifier(&mut ebpf, PROGRAM)?.load();
         loaded.map_err(|e| failed(doing)(format_error_chain(&e)))?;
         Ok(Self {
-            frontends: MirroredHash::from_ebpf(&mut ebpf, "frontends")?,
-            maglev_chunks: MirroredHash::from_ebpf(&mut ebpf, "maglev_chunks")?,
-            members: MirroredHash::from_ebpf(&mut ebpf, "members")?,
-            group_nodes: MirroredHash::from_ebpf(&mut ebpf, "group_nodes")?,
-            node_paths: MirroredHash::from_ebpf(&mut ebpf, "node_paths")?,
-            node_prefixes: MirroredHash::from_ebpf(&mut ebpf, "node_prefixes")?,
+            _gauges: MapGauge::of_lru_maps(&ebpf, "dsr"),
+            with_conntrack: load_with_conntrack(&ebpf),
+            frontends: MirroredHash::from_ebpf(&mut ebpf, "dsr/frontends")?,
+            maglev_chunks: MirroredHash::from_ebpf(&mut ebpf, "dsr/maglev_chunks")?,
+            members: MirroredHash::from_ebpf(&mut ebpf, "dsr/members")?,
+            group_nodes: MirroredHash::from_ebpf(&mut ebpf, "dsr/group_nodes")?,
+            node_paths: MirroredHash::from_ebpf(&mut ebpf, "dsr/node_paths")?,
+            node_prefixes: MirroredHash::from_ebpf(&mut ebpf, "dsr/node_prefixes")?,
             ebpf,
         })
     }
@@ -128,11 +165,25 @@ impl DsrProgram {
         FdLink::try_from(link).map_err(|_| ProgramError::NotAttached)
     }
 
-    /// Installs this agent's direct server return (DSR) program in the BPF link that a previous
-    /// agent pinned at `pin`.
+    /// Installs the best variant of the program in the BPF link that is pinned at `pin`.
     pub(crate) fn take_over(&mut self, pin: &Path) -> Result<(), ProgramError> {
-        let program = self.program()?.fd()?;
-        replace_program(pin, std::os::fd::AsFd::as_fd(&program)).map_err(ProgramError::IOError)
+        if let Ok(program) = &self.with_conntrack {
+            return Ok(replace_program(pin, program.as_fd())?);
+        }
+        Ok(replace_program(pin, self.program()?.fd()?.as_fd())?)
+    }
+
+    pub(crate) fn drops(&self) -> DsrDrops {
+        let read = |index: u32| -> Option<u64> {
+            let map = PerCpuArray::<&MapData, u64>::try_from(self.ebpf.map("dsr_drops")?).ok()?;
+            Some(map.get(&index, 0).ok()?.iter().sum())
+        };
+        let [too_big, gro_too_long, rewrite_failed] = [0, 1, 2].map(|it| read(it).unwrap_or(0));
+        DsrDrops {
+            too_big,
+            gro_too_long,
+            rewrite_failed,
+        }
     }
 
     fn program(&mut self) -> Result<&mut SchedClassifier, ProgramError> {
@@ -154,7 +205,7 @@ impl DsrProgram {
         maps.into_iter().map(RepairMap::repair).sum()
     }
 
-    /// Returns a message for each BPF map whose contents differ from the desired contents.
+    /// Returns a message for each BPF map that is out of sync, and one if conntrack is unreadable.
     pub(crate) fn problems(&self) -> Vec<String> {
         let maps: [&dyn RepairMap; 6] = [
             &self.node_prefixes,
@@ -164,6 +215,26 @@ impl DsrProgram {
             &self.maglev_chunks,
             &self.frontends,
         ];
-        maps.iter().filter_map(|map| map.problem()).collect()
+        let no_conntrack = self.with_conntrack.as_ref().err().map(|why| {
+            format!(
+                "outgoing connections fail if their source port is a NodePort, because DSR cannot \
+                 read conntrack: {why}; use a kernel with BTF, or snat forwarding"
+            )
+        });
+        maps.iter()
+            .filter_map(|map| map.problem())
+            .chain(no_conntrack)
+            .collect()
     }
+}
+
+/// Call this before any map is taken out of `ebpf`.
+fn load_with_conntrack(ebpf: &Ebpf) -> Result<OwnedFd, String> {
+    let elf = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/dsr_conntrack.bpf.o"));
+    let object = SharedMaps::new(ebpf, &MAPS)?.load(elf, |_| Ok(()))?;
+    let program = object.progs().next().ok_or("the object is incomplete")?;
+    program
+        .as_fd()
+        .try_clone_to_owned()
+        .map_err(|e| e.to_string())
 }

@@ -40,8 +40,8 @@ impl SharedMaps {
         maps.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Loads the object file `elf`, after `prepare` has configured it. Its programs may use no
-    /// globals, and only these maps and those that `prepare` enables.
+    /// Loads the object file `elf`, after `prepare` has configured it. Its programs may use only
+    /// these maps and those that `prepare` enables. Globals are in the map `.rodata`.
     pub(super) fn load(
         &self,
         elf: &[u8],
@@ -52,7 +52,10 @@ impl SharedMaps {
         let load = || {
             let mut object = ObjectBuilder::default().open_memory(elf)?;
             for mut map in object.maps_mut() {
-                match self.0.iter().find(|(name, _)| map.name() == *name) {
+                // libbpf puts the object's name before that of a section.
+                let own = map.name().to_string_lossy().into_owned();
+                let own = &own[own.find('.').unwrap_or(0)..];
+                match self.0.iter().find(|(name, _)| own == *name) {
                     Some((_, fd)) => map.reuse_fd(fd.as_fd())?,
                     None => map.set_autocreate(false)?,
                 }

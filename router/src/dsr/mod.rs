@@ -19,6 +19,7 @@ use viaduct_ir::{Frontend, Service, Services, changes};
 
 pub use self::nodes::BackendNodes;
 use crate::backend_groups::{BackendGroupRegistry, BpfBackendGroup};
+pub use crate::bpf::DsrDrops;
 use crate::bpf::{
     DsrProgram, GroupIndexKey, L4Addr, MAGLEV_CHUNK_SLOTS, MaglevChunk, MaglevTableRef, TunnelPath,
     format_error_chain, link_ifindex, to_mapped_octets,
@@ -211,7 +212,14 @@ impl DsrBalancer {
         let link = self.program.attach(underlay);
         let link = link.map_err(|e| failed(format_error_chain(&e)))?;
         link.pin(&pin).map_err(|e| failed(format_error_chain(&e)))?;
-        Ok(())
+        // aya can attach only the variant that it has loaded.
+        let taken = self.program.take_over(&pin);
+        taken.map_err(|e| failed(format_error_chain(&e)))
+    }
+
+    /// Reads the program's drop counters.
+    pub fn drops(&self) -> DsrDrops {
+        self.program.drops()
     }
 
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.

@@ -186,7 +186,8 @@ pub(super) fn drops(
     );
     by_reason(family, Some("worker"), &totals.drops);
     family.set([("by", "hook"), ("reason", TRUNK_FULL.0)], kept_out);
-    for (reason, count, _) in bpf_drops(outcomes) {
+    let of_dsr = crate::report::dsr::dsr_drops(view.dsr_drops);
+    for (reason, count, _) in bpf_drops(outcomes).into_iter().chain(of_dsr) {
         family.set([("by", "hook"), ("reason", reason)], count);
     }
     family.set(
