@@ -1,12 +1,10 @@
 //! Tests of the Pod annotation `viaduct/datapath`. Policies and Services are off.
 
-use std::fs;
-
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Container, LONG_HEARTBEAT, Namespace, PYTHON, Process, Runtime, TestAgent,
-    TestAttachMode, Testbed, TopologyBuilder, Transport, decode, script, socket_address, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Namespace, Runtime, TestAgent, TestAttachMode, Testbed,
+    TopologyBuilder, Transport, decode, socket_address, wait_for,
 };
 
 const ALLOWED: &str = "[af_xdp]\nannotation_namespaces = ['shop']\n";
@@ -177,20 +175,8 @@ fn annotate_containers(released: Option<String>) {
         "nodes": [{ "metadata": { "name": bed.node_name(1) } }],
         "pods": cases.map(|(name, _, value, _)| pod_object("shop", name, value)),
     });
-    let directory = bed.directory.path();
-    fs::write(directory.join("objects.json"), objects.to_string()).expect("written");
-    let mut command = node.namespace.command(PYTHON);
-    command.arg(script("fixed_api.py"));
-    command.arg(directory.join("objects.json"));
-    let mut api_server = Process::start(command);
-    assert_eq!(api_server.line(), "ready");
-    let kubeconfig = "current-context: c\ncontexts: [{name: c, context: {cluster: c}}]\n\
-                      clusters: [{name: c, cluster: {server: 'http://127.0.0.1:6443'}}]\n";
-    fs::write(directory.join("kubeconfig"), kubeconfig).expect("written");
-    let more = format!(
-        "{ALLOWED}[kubernetes]\nstate = '{0}'\nkubeconfig = '{0}/kubeconfig'\n",
-        directory.display()
-    );
+    let (mut api_server, kubernetes) = bed.fixed_api_server(&node, &objects);
+    let more = format!("{ALLOWED}{kubernetes}");
     let mut agent = bed.agent_with(&node, &[&backend], &[], &setup(&more));
     let pods = cases.map(|(name, uid, _, expected)| {
         let pod = bed.namespace(name);

@@ -1,16 +1,16 @@
-//! Tests of pod bandwidth limits. Qdiscs enforce them, or the workers if there is no kernel
-//! fallback.
+//! Tests of pod bandwidth limits. Qdiscs enforce them, together with the workers if there is no
+//! kernel fallback.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use viaduct_api::ports::Hook;
 
 use crate::common::{
-    self, AgentSetup, Namespace, Node, NodePair, Pod, SHORT_TIMERS, TestAgent, Testbed,
-    VtepAnnotation, rounds, vtep_mac, wait_for,
+    self, AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
+    Testbed, VtepAnnotation, decode, rounds, vtep_mac, wait_for,
 };
 
 const RATE: f64 = 20_000_000.0;
@@ -300,6 +300,97 @@ fn a_pod_is_blocked_while_its_limit_cannot_be_applied() {
     host.run("tc qdisc delete dev veth-web root");
     far.namespace.await_ping(&web.v4());
     assert_capped(&far.namespace, &web.namespace, &web.v4());
+}
+
+#[test]
+fn without_the_fallback_host_traffic_is_limited_or_blocked() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (slow, host) = (bed.pod(&node, "slow", 2), &node.namespace);
+    slow.add_host_routes(&node);
+    let setup = AgentSetup {
+        slow_path: "enabled = false",
+        environment: SHORT_TIMERS,
+        ..AgentSetup::default()
+    };
+    let mut agent = bed.agent_with(&node, &[&slow], &[], &setup);
+    let keys = format!("[[pods]]\negress_rate = {RATE}\ningress_rate = {RATE}");
+    agent.reload(|it| it.replace("[[pods]]", &keys));
+    let assert_both_capped = || {
+        slow.namespace.await_ping("192.0.2.1");
+        assert_capped(&slow.namespace, host, "192.0.2.1");
+        assert_capped(host, &slow.namespace, &slow.v6());
+    };
+    assert_both_capped();
+
+    host.run("tc qdisc replace dev veth-slow root handle 1: pfifo");
+    wait_for("the problem", || {
+        agent.problems_text().contains("pod veth-slow is blocked")
+    });
+    assert_eq!(host.ping(&slow.v4(), 1, 56), 0);
+    agent.kill();
+    host.run("tc qdisc delete dev veth-slow root");
+    agent.start();
+    agent.stop();
+    assert_both_capped();
+    agent.cleanup();
+    assert!(!host.run("tc qdisc").contains("tbf"));
+}
+
+#[test]
+fn workers_and_qdiscs_share_one_rate() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (slow, free) = (bed.pod(&node, "slow", 2), bed.pod(&node, "free", 3));
+    let agent = agent_without_fallback(&bed, &node, &[&slow, &free]);
+    let limits = format!("--egress-rate {RATE} --ingress-rate {RATE}");
+    for (pod, limits) in [(&slow, &*limits), (&free, "")] {
+        let (interface, address) = (&pod.interface, pod.v4());
+        agent.assert_command(
+            format!("port add --interface {interface} --address {address} {limits}").trim(),
+        );
+    }
+    for args in ["--omit 3", "--omit 3 --reverse"] {
+        let half = format!("{args} --udp --length 1400 --bitrate 10M");
+        let total = std::thread::scope(|scope| {
+            let with_pod =
+                scope.spawn(|| goodput(&slow.namespace, &free.namespace, &free.v4(), &half));
+            goodput(&slow.namespace, &node.namespace, "192.0.2.1", args)
+                + with_pod.join().expect("a rate")
+        });
+        assert!((0.8..1.1).contains(&(total / RATE)), "{args}: {total}");
+    }
+}
+
+#[test]
+fn a_blocked_pod_gets_an_event() {
+    let mut bed = Testbed::new();
+    let (node, pod) = (bed.node(1, 1), bed.namespace("slow"));
+    let objects = json!({
+        "nodes": [{ "metadata": { "name": bed.node_name(1) } }],
+        "pods": [{ "metadata": { "namespace": "shop", "name": "slow", "uid": "1234" } }],
+    });
+    let (mut api_server, more) = bed.fixed_api_server(&node, &objects);
+    let setup = AgentSetup {
+        more: &more,
+        environment: SHORT_TIMERS,
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[], &[], &setup);
+    let limit = json!({ "runtimeConfig": { "bandwidth": { "ingressRate": 20_000_000 } } });
+    let added = Runtime::new(&agent).with(limit).add(&Container {
+        arguments: "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=slow;K8S_POD_UID=1234".into(),
+        ..Container::new(&pod)
+    });
+    pod.await_ping("192.0.2.1");
+    let interface = added["interfaces"][0]["name"].as_str().expect("a name");
+    node.namespace.run(&format!(
+        "tc qdisc replace dev {interface} root handle 1: pfifo"
+    ));
+    let mut events = std::iter::repeat_with(|| decode::<Value>(&api_server.line()));
+    let event = events.find(|it| it["note"].to_string().contains("bandwidth limit"));
+    assert_eq!(event.expect("an Event")["regarding"]["uid"], "1234");
+    wait_for("the block", || pod.ping("192.0.2.1", 1, 56) == 0);
 }
 
 #[test]

@@ -78,8 +78,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns whether qdiscs enforce a bandwidth limit of the pod. They need the kernel fallback,
-    /// which serves the default network. The workers enforce any other limit.
+    /// Returns whether qdiscs alone enforce a bandwidth limit of the pod. That needs the kernel
+    /// fallback, which serves the default network. Otherwise the workers limit what they forward.
     #[must_use]
     pub const fn is_shaped(&self, has_fallback: bool) -> bool {
         self.has_limit() && has_fallback && self.network == 0

@@ -1,6 +1,6 @@
 //! The agent's status, as plain data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -35,6 +35,8 @@ pub struct AgentStatus {
     pub underlay_mend: Option<String>,
     /// The kernel fallback's status, or `None` if it is disabled.
     pub slow_path: Option<FallbackStatus>,
+    /// The status of the bandwidth limits.
+    pub shaping: ShapingStatus,
 }
 
 /// The status of a usable underlay interface.
@@ -73,8 +75,17 @@ pub struct FallbackStatus {
     /// count includes objects for new pods and routes, and objects that the agent restored after
     /// another program removed them.
     pub added: u64,
-    /// The drops of each limited pod's qdiscs, by the pod's name.
-    pub shaping_drops: BTreeMap<String, ShapingDrops>,
+    /// The pod IPs whose new flows the conntrack quota drops.
+    pub over_quota: BTreeSet<IpAddr>,
+}
+
+/// The status of the qdiscs that enforce bandwidth limits, by pod name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShapingStatus {
+    /// The drops of each limited pod's qdiscs.
+    pub drops: BTreeMap<String, ShapingDrops>,
+    /// The error for each pod that is blocked because its qdiscs cannot be added.
+    pub blocked: BTreeMap<String, String>,
 }
 
 /// The packets that exceeded a pod's bandwidth limits while the queue was full.

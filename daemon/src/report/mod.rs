@@ -2,10 +2,12 @@
 //! `viaduct-api` crate defines the replies, and docs/operations.md documents their JSON fields.
 
 mod age;
+mod bandwidth;
 mod conntrack;
 mod datapath_health;
 mod dns;
 mod drops;
+mod dsr;
 mod encryption;
 mod events;
 mod features;
@@ -28,6 +30,7 @@ pub(crate) mod route_origins;
 mod routes;
 mod services;
 mod status;
+mod tables;
 
 use std::sync::Arc;
 
@@ -61,6 +64,7 @@ pub use self::rates::{
 pub(crate) use self::routes::routes;
 pub use self::services::services;
 pub(crate) use self::status::status;
+pub(crate) use self::tables::{TableSample, TableUsage};
 use crate::bgp::BgpStatus;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
@@ -77,6 +81,7 @@ pub(crate) struct ReportView<'a> {
     pub(crate) gossip: Option<GossipStatus>,
     /// The problems of the Service proxy.
     pub(crate) services: Vec<String>,
+    pub(crate) dsr_drops: viaduct_router::DsrDrops,
     /// The problems of the metrics server.
     pub(crate) metrics: Vec<String>,
     /// The problems of the status page's server.
@@ -96,6 +101,7 @@ pub(crate) struct ReportView<'a> {
     /// The state of LoadBalancer address allocation and announcement.
     pub(crate) balancing: Arc<L2AnnouncerStatus>,
     pub(crate) bgp: BgpStatus,
+    pub(crate) table_sample: Arc<TableSample>,
 }
 
 impl ReportView<'_> {

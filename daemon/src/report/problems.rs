@@ -10,7 +10,8 @@ use viaduct_kubernetes::is_warning_effect;
 
 use super::objects::object_problems;
 use super::problem::{MAX_NAMED, NodeProblem, summarize};
-use super::{ReportView, conntrack, datapath_health, encryption, installation};
+use super::tables::{TableUsage, tables};
+use super::{ReportView, datapath_health, encryption, installation};
 use crate::cni::capacity_error;
 use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
@@ -47,7 +48,9 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         bgp.map(|(text, fix)| NodeProblem::minor("bgp", text.clone(), fix.map(str::to_owned))),
     );
     all.extend(kernel_fallback(view));
-    all.extend(conntrack::problem());
+    all.extend(super::bandwidth::blocked_pods(view).1);
+    all.extend(super::conntrack::quota_problems(view));
+    all.extend(tables(view).into_iter().filter_map(TableUsage::problem));
     let services = view.services.iter();
     all.extend(services.map(|text| NodeProblem::minor("service", text.clone(), None)));
     let dns = view.dns.iter().flat_map(|dns| &dns.problems);

@@ -4,6 +4,7 @@
 mod events;
 mod requests;
 mod resync;
+mod shaping;
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -21,6 +22,7 @@ use self::resync::{DirtyState, observe_initial_state};
 use crate::cidr_overlaps::CidrOverlaps;
 use crate::data_plane::DataPlane;
 use crate::error::AgentError;
+use crate::fallback::shaping::Shaping;
 use crate::fallback::{Fallback, has_fallback};
 use crate::interval::periodic;
 use crate::observe;
@@ -54,6 +56,8 @@ pub struct Agent<D> {
     path_mtu_ifindex: u32,
     reconciler: Reconciler<D>,
     fallback: Option<Fallback>,
+    /// The bandwidth limits, if there is no `fallback`.
+    shaping: Shaping,
     /// When to reconcile the kernel fallback, or `None` if no change is pending.
     fallback_sync_at: Option<Instant>,
     /// When the kernel fallback was last reconciled.
@@ -118,6 +122,7 @@ impl<D: DataPlane> Agent<D> {
             path_mtu_ifindex: 0,
             reconciler,
             fallback,
+            shaping: Shaping::default(),
             fallback_sync_at,
             fallback_synced_at: Instant::now(),
             requests: mpsc::channel(1),
@@ -129,6 +134,7 @@ impl<D: DataPlane> Agent<D> {
             underlay_at: Instant::now() + UNDERLAY_INTERVAL,
         };
         agent.sync_policies();
+        agent.sync_shaping().await;
         agent.dirty.ports.extend(agent.reconciler.ports.ids());
         let dirty = std::mem::take(&mut agent.dirty);
         agent.resync_or_retry(dirty).await;
@@ -164,6 +170,7 @@ impl<D: DataPlane> Agent<D> {
             // Keep the previous agent's tracked interfaces, so that new connections are handled the
             // same way.
             fallback.set_nat_tracked(data_plane.nat_tracked_interfaces());
+            fallback.tracked_flows = data_plane.tracked_flows();
             match fallback.start(kernel, &options).await {
                 Err(error) if error.is_conflict() => return Err(error.into()),
                 Err(_) => retry_at = Some(Instant::now() + RETRY_DELAY),
@@ -226,6 +233,9 @@ impl<D: DataPlane> Agent<D> {
         if let Some(fallback) = &mut self.fallback {
             // Finish applying the rules, which must be in place while the agent is down.
             fallback.wait_until_settled().await;
+        }
+        if let Err(error) = self.stop_shaping().await {
+            warn!(%error, "cannot remove the bandwidth limits");
         }
         let remove = self.reconciler.options().fallback.as_ref();
         let remove = remove.is_some_and(|options| options.remove_on_shutdown);
@@ -320,8 +330,11 @@ impl<D: DataPlane> Agent<D> {
             self.underlay_at = now + UNDERLAY_INTERVAL;
             self.dirty.underlay = true;
             self.reconciler.data_plane.maintain();
+            self.poll_shaping(now).await;
             if let Some(fallback) = &mut self.fallback {
-                fallback.read_shaping_drops(&self.kernel).await;
+                if fallback.maintain().await {
+                    self.fallback_sync_at = Some(now);
+                }
                 self.reconciler.set_fallback_status(fallback.status());
             }
         }
@@ -329,6 +342,9 @@ impl<D: DataPlane> Agent<D> {
         self.dirty.ports.extend(due);
         let due = self.reconciler.route_index.due_vteps(now);
         self.dirty.vteps.extend(due);
+        if !self.dirty.ports.is_empty() {
+            self.sync_shaping().await;
+        }
         self.sync_fallback().await;
         self.sync_policies();
         let dirty = std::mem::take(&mut self.dirty);

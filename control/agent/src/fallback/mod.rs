@@ -8,6 +8,7 @@
 //! states are cached ([`desired_entries`], [`entry_cache`]), so the cost of a pass is proportional
 //! to the change.
 
+mod address_owners;
 mod desired_entries;
 pub(crate) mod device;
 mod entry_cache;
@@ -19,7 +20,8 @@ mod leftovers;
 mod overlap_watch;
 mod plan;
 mod preflight;
-mod shaping;
+mod quota_samples;
+pub(crate) mod shaping;
 mod stale_conntrack;
 mod sync;
 mod sync_entries;
@@ -27,10 +29,12 @@ mod sync_entries;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::IpNet;
+use tokio::sync::watch;
 use tracing::{debug, info, warn};
 use viaduct_ir::DnsFallbacks;
 use viaduct_netlink::{
@@ -40,6 +44,7 @@ use viaduct_nftables::{ReconcileUrgency, Table, UPDATE_TIMEOUT, query};
 use viaduct_policy::ruleset::PolicyRuleset;
 use viaduct_services::ruleset::ServiceRuleset;
 
+use self::address_owners::{AddressOwners, PodState};
 use self::desired_entries::DesiredEntries;
 use self::entry_cache::EntryCache;
 pub use self::error::FallbackError;
@@ -50,6 +55,7 @@ pub use self::preflight::preflight_problems;
 use self::stale_conntrack::StaleConntrack;
 use self::sync_entries::remove_entries;
 use crate::cidr_overlaps::CidrOverlaps;
+use crate::data_plane::TrackedFlows;
 use crate::firewall::{Firewall, FirewallEvent};
 use crate::host_firewall::Flowtables;
 use crate::options::{AgentOptions, FallbackOptions};
@@ -83,7 +89,7 @@ pub(crate) struct Fallback {
     /// The Service rules, if this node implements Services.
     services: Option<Arc<ServiceRuleset>>,
     stale_conntrack: StaleConntrack,
-    shaping: shaping::Shaping,
+    pub(crate) shaping: shaping::Shaping,
     /// The network policy rules, if policies are enforced.
     policies: Option<Arc<PolicyRuleset>>,
     /// The servers that replace the agent's DNS server while it is down.
@@ -91,8 +97,10 @@ pub(crate) struct Fallback {
     /// Whether the kernel lacks support for conntrack zones. If so, the nftables rules for DNS must
     /// not use zones.
     lacks_zones: bool,
-    /// Whether the kernel lacks `ct count`, which the pods' conntrack quota needs.
-    lacks_connlimit: bool,
+    owners: AddressOwners,
+    pub(crate) tracked_flows: Option<Arc<dyn TrackedFlows>>,
+    /// The IPs that the conntrack quota denies. `None` before the start.
+    over_quota: Option<watch::Receiver<BTreeSet<IpAddr>>>,
     /// Tracks whether the nftables table in the kernel enforces the current network policies yet.
     state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
@@ -141,7 +149,9 @@ impl Fallback {
             policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
             lacks_zones: false,
-            lacks_connlimit: false,
+            owners: AddressOwners::default(),
+            tracked_flows: None,
+            over_quota: None,
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new(options.learned_addresses.clone())),
@@ -277,11 +287,13 @@ impl Fallback {
         &self.status
     }
 
-    /// Updates the status with the drop counters of the pods' bandwidth limits.
-    pub(crate) async fn read_shaping_drops(&mut self, kernel: &Kernel) {
-        if let Ok(drops) = self.shaping.drops(kernel).await {
-            self.status.shaping_drops = drops;
+    /// Updates the conntrack quota's status, and deletes the state of ended pods. Returns whether a
+    /// sync is needed.
+    pub(crate) async fn maintain(&mut self) -> bool {
+        if let Some(denied) = &self.over_quota {
+            self.status.over_quota.clone_from(&denied.borrow());
         }
+        self.owners.maintain(PodState::of(self)).await
     }
 
     /// Runs the first [`reconcile`](Self::reconcile) pass. Unlike later passes, this pass waits
@@ -305,13 +317,9 @@ impl Fallback {
                 );
             }
         }
-        self.lacks_connlimit = query::is_unsupported(ruleset::conntrack_quota::probe()).await;
-        if self.lacks_connlimit {
-            warn!(
-                "the kernel cannot count connections (CONFIG_NFT_CONNLIMIT), so one pod can fill \
-                 the conntrack table"
-            );
-        }
+        let sets = self.firewall.table.kernel_sets();
+        self.owners.load(&sets).await;
+        self.over_quota = Some(quota_samples::spawn(sets));
         if self.policies.is_some() {
             self.flowtables = Some(Flowtables::start().await);
         }

@@ -2,6 +2,10 @@
 //!
 //! Neither the fast path nor a worker forwards a packet in a limited direction, so one bucket sees
 //! all of them, with or without the agent. nftables blocks a pod whose qdiscs cannot be added.
+//!
+//! Without the kernel fallback, the workers forward and limit the traffic between pods. The qdiscs
+//! see all other traffic, and get the rate that the workers have left over in the last second. A tc
+//! filter then takes the place of nftables.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,9 +14,10 @@ use tracing::warn;
 use viaduct_config::RateConfig;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, TokenBucket};
 
+use super::sync::with_own_interfaces;
 use crate::interval::periodic;
-use crate::options::PortOptions;
-use crate::status::ShapingDrops;
+use crate::options::{AgentOptions, PortOptions};
+use crate::status::{ShapingDrops, ShapingStatus};
 
 /// An IFB device has this prefix, followed by the pod interface's ifindex in hexadecimal.
 const IFB_PREFIX: &str = "viaductb";
@@ -22,6 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const GSO_SIZE: u64 = 65_536;
 /// The size of an Ethernet header with a VLAN tag.
 const LINK_HEADER: u64 = 18;
+/// A rate is split with the workers in this many steps. The qdisc keeps at least one.
+const RATE_STEPS: u64 = 32;
 
 /// The limits of one pod interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,11 +42,31 @@ struct PodLimits {
 
 /// The limits of the last pass, by the pod interface's ifindex.
 #[derive(Debug, Default)]
-pub(super) struct Shaping {
+pub(crate) struct Shaping {
     applied: BTreeMap<u32, PodLimits>,
     /// The interfaces in `applied` whose limits could not be applied, each with the problem.
     failed: BTreeMap<u32, String>,
     checked: Option<Instant>,
+    /// The workers' traffic, by pod name.
+    workers: BTreeMap<String, WorkerTraffic>,
+}
+
+/// The traffic that the workers forward to a pod, and from it.
+#[derive(Debug)]
+struct WorkerTraffic {
+    read_at: Instant,
+    bytes: [u64; 2],
+    bits_per_second: [u64; 2],
+}
+
+/// Returns the part of `rate` that remains beside `used` bits per second.
+fn remainder(rate: RateConfig, used: u64) -> RateConfig {
+    let step = (rate.bits_per_second / RATE_STEPS).max(1);
+    match (used / step).min(RATE_STEPS - 1) {
+        0 => rate,
+        // Each change refills the bucket, so a large burst must not apply.
+        steps => RateConfig::new(rate.bits_per_second - steps * step, None),
+    }
 }
 
 /// Returns a bucket that passes a full-sized frame, and queues 50 ms of traffic.
@@ -63,17 +90,56 @@ fn ifb_devices(links: &[LinkInfo]) -> BTreeMap<u32, &LinkInfo> {
 }
 
 impl Shaping {
+    /// Records the workers' byte counters to and from each named pod.
+    pub(crate) fn set_worker_bytes(&mut self, pods: Vec<(String, [u64; 2])>, read_at: Instant) {
+        let before = std::mem::take(&mut self.workers);
+        for (pod, bytes) in pods {
+            let bits_per_second = before.get(&pod).map_or([0; 2], |last| {
+                let millis =
+                    u64::try_from((read_at - last.read_at).as_millis()).unwrap_or(u64::MAX);
+                [0, 1].map(|it| bytes[it].saturating_sub(last.bytes[it]) * 8000 / millis.max(1))
+            });
+            let traffic = WorkerTraffic {
+                read_at,
+                bytes,
+                bits_per_second,
+            };
+            self.workers.insert(pod, traffic);
+        }
+    }
+
+    /// Like [`sync`](Self::sync), for a node without the kernel fallback.
+    pub(crate) async fn sync_without_fallback(
+        &mut self,
+        kernel: &Kernel,
+        options: &AgentOptions,
+    ) -> Result<(), KernelError> {
+        let has_limits = options.ports.iter().any(|it| it.is_shaped(true));
+        if !has_limits && self.applied.is_empty() && self.checked.is_some() {
+            return Ok(());
+        }
+        let (links, _) = kernel.links().await?;
+        let options = with_own_interfaces(options, &links);
+        self.sync(kernel, &options.ports, &links).await;
+        let mut result = Ok(());
+        for limits in self.failed.keys().filter_map(|it| self.applied.get(it)) {
+            result = result.and(kernel.block_interface(&limits.link).await);
+        }
+        result
+    }
+
     /// Applies the limits of the default network's `pods`, and removes all others.
     pub(super) async fn sync(&mut self, kernel: &Kernel, pods: &[PortOptions], links: &[LinkInfo]) {
         let ifbs = ifb_devices(links);
         let limited = pods.iter().filter(|it| it.is_shaped(true));
         let wanted = limited.filter_map(|pod| {
             let link = links.iter().find(|it| it.name == pod.interface)?;
+            let [to, from] = (self.workers.get(&pod.name)).map_or([0; 2], |it| it.bits_per_second);
             let limits = PodLimits {
                 pod: pod.name.clone(),
                 link: link.clone(),
-                to_pod: pod.ingress.map(|it| bucket(it, link.mtu)),
-                from_pod: pod.egress.map(|it| bucket(it, link.mtu)),
+                to_pod: pod.ingress.map(|it| bucket(remainder(it, to), link.mtu)),
+                from_pod: pod.egress.map(|it| bucket(remainder(it, from), link.mtu)),
                 ifb: ifbs.get(&link.index).copied().cloned(),
             };
             Some((link.index, limits))
@@ -89,24 +155,28 @@ impl Shaping {
         for (index, limits) in &wanted {
             let is_known = self.applied.get(index) == Some(limits) && !failed.contains_key(index);
             if let Err(error) = apply(kernel, limits, &shaped, is_known).await {
-                let problem = format!(
-                    "pod {} is blocked, because its bandwidth limit cannot be applied: {error}; \
-                     load the modules sch_tbf, ifb, cls_u32 and act_mirred, and remove any other \
-                     root qdisc from {}",
-                    limits.pod, limits.link.name
-                );
-                self.failed.insert(*index, problem);
+                if !failed.contains_key(index) {
+                    warn!(pod = limits.pod, %error, "blocking a pod whose bandwidth limit cannot be applied");
+                }
+                self.failed.insert(*index, error.to_string());
             }
         }
-        let removed = remove_unwanted(kernel, &wanted, &ifbs, &shaped).await;
+        let mut removed = remove_unwanted(kernel, &wanted, &ifbs, &shaped).await;
+        for link in links
+            .iter()
+            .filter(|it| !self.failed.contains_key(&it.index))
+        {
+            // The previous agent may have blocked any pod.
+            if failed.contains_key(&link.index)
+                || (self.checked.is_none() && pods.iter().any(|it| it.interface == link.name))
+            {
+                removed = removed.and(kernel.unblock_interface(link.index).await);
+            }
+        }
         if let Err(error) = &removed {
             warn!(%error, "cannot remove an unused bandwidth limit; will retry");
         }
         (self.applied, self.checked) = (wanted, removed.is_ok().then(Instant::now));
-    }
-
-    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
-        self.failed.values().cloned()
     }
 
     /// Returns the interfaces of the pods whose limits could not be applied.
@@ -115,13 +185,10 @@ impl Shaping {
         failed.map(|it| &*it.link.name).collect()
     }
 
-    /// Reads the qdiscs' drop counters, by pod name.
-    pub(super) async fn drops(
-        &self,
-        kernel: &Kernel,
-    ) -> Result<BTreeMap<String, ShapingDrops>, KernelError> {
+    /// Reads the qdiscs' drop counters, and lists the blocked pods.
+    pub(crate) async fn status(&self, kernel: &Kernel) -> Result<ShapingStatus, KernelError> {
         if self.applied.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(ShapingStatus::default());
         }
         let shaped = kernel.shaped_interfaces().await?;
         let count = |link: &LinkInfo| shaped.get(&link.index).copied().map_or(0, u64::from);
@@ -129,13 +196,21 @@ impl Shaping {
             to_pod: count(&it.link),
             from_pod: it.ifb.as_ref().map_or(0, count),
         };
-        let pods = self.applied.values();
-        Ok(pods.map(|it| (it.pod.clone(), drops(it))).collect())
+        let error =
+            |it: &PodLimits| Some((it.pod.clone(), self.failed.get(&it.link.index)?.clone()));
+        let pods = || self.applied.values();
+        Ok(ShapingStatus {
+            drops: pods().map(|it| (it.pod.clone(), drops(it))).collect(),
+            blocked: pods().filter_map(error).collect(),
+        })
     }
 }
 
 /// Removes the qdiscs, filters and IFB devices of all limits.
-pub(super) async fn remove_all(kernel: &Kernel, links: &[LinkInfo]) -> Result<(), KernelError> {
+pub(crate) async fn remove_all(kernel: &Kernel, links: &[LinkInfo]) -> Result<(), KernelError> {
+    for link in links.iter().filter(|it| it.kind.as_deref() == Some("veth")) {
+        kernel.unblock_interface(link.index).await?;
+    }
     let shaped = kernel.shaped_interfaces().await?;
     remove_unwanted(kernel, &BTreeMap::new(), &ifb_devices(links), &shaped).await
 }

@@ -10,6 +10,7 @@ use tracing::info;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, VxlanDevice};
 use viaduct_nftables::{Table, check_interface_name};
 
+use super::address_owners::PodState;
 use super::device::{DevicePlan, PlannedDevice};
 use super::inputs::{EntryInputs, PodLink, VxlanIfindexes};
 use super::plan::UnderlayLink;
@@ -77,6 +78,10 @@ impl Fallback {
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
         self.shaping.sync(kernel, &options.ports, &links).await;
+        (self
+            .owners
+            .update(&options.ports, &links, PodState::of(self)))
+        .await;
         let table = self.desired_table(options, fallback, network, &links, &planned);
         let probes = self.probes(options, network, &names);
         if !self.state.has_synced() {
@@ -102,7 +107,6 @@ impl Fallback {
         self.sysctls.update_links(numbers);
         let (mut problems, v6) = self.sync_sysctls(options, network, &links, &all_names, &pods);
         self.overlaps.start_if_due(options);
-        problems.extend(self.shaping.problems());
         problems.extend((unfit.iter().chain(&unfit_clients)).map(ToString::to_string));
         let small = ipv6_mtu_problem(&planned);
         let device_v6 = small.is_none();
@@ -171,7 +175,7 @@ impl Fallback {
         devices: &[(IpAddr, PlannedDevice<'_>)],
     ) -> Table {
         let names: Vec<&str> = devices.iter().map(|(_, it)| it.name.as_str()).collect();
-        ruleset::build_table(
+        let mut table = ruleset::build_table(
             options,
             &self.macs,
             &self.nodes,
@@ -190,9 +194,11 @@ impl Fallback {
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
                 has_flowtable: self.has_flowtable(),
-                conntrack_size: conntrack_size::current().filter(|_| !self.lacks_connlimit),
+                conntrack_size: conntrack_size::current(),
             },
-        )
+        );
+        self.owners.fill(&mut table);
+        table
     }
 
     async fn sync_devices(
@@ -315,7 +321,10 @@ impl Fallback {
 /// Returns `options` without the pods that must get no routes and no nftables rules. A pod is
 /// removed if a different interface has taken the name of the pod's interface, or if nftables
 /// cannot match that name. The reconciler reports these pods as down.
-fn with_own_interfaces<'a>(options: &'a AgentOptions, links: &[LinkInfo]) -> Cow<'a, AgentOptions> {
+pub(super) fn with_own_interfaces<'a>(
+    options: &'a AgentOptions,
+    links: &[LinkInfo],
+) -> Cow<'a, AgentOptions> {
     let named: HashMap<&str, &LinkInfo> = links.iter().map(|link| (&*link.name, link)).collect();
     let foreign = |pod: &PortOptions| {
         let link = named.get(&*pod.interface);

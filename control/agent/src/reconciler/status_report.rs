@@ -41,6 +41,7 @@ impl<D: DataPlane> Reconciler<D> {
             underlay_problem: self.underlay.state().err().map(ToString::to_string),
             underlay_mend: self.underlay.state().err().map(|it| it.remedy(name)),
             slow_path: self.fallback.clone(),
+            shaping: self.shaping.clone(),
         };
         self.status.send_replace(Arc::new(status));
     }
