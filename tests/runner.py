@@ -67,13 +67,15 @@ SLOW_TESTS = (
     "pktgen/src::traffic::tests::no_two_flows_are_the_same",
     "policies::policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
     "services::service_limits::clients_without_a_free_source_port_are_counted",
-    "services::service_limits::one_pod_cannot_fill_the_conntrack_table",
+    "services::conntrack_quota::full_table_",
     "services::service_rules::a_flood_of_clients_does_no_harm_to_other_services",
     "af_xdp::umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
     # It waits for a timeout.
     "diagnostics::kubectl::map::reopened_page",
     # They need the whole machine.
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
+    "pods::bandwidth_limits::workers_and_qdiscs_share_one_rate",
+    "pods::source_grants::grants_hold_in_the_other_attach_modes",
     "benches/compare/tests/compare::",
     "manual::af_xdp::pinned_workers",
     "tooling::demo::",
@@ -87,6 +89,7 @@ SLOW_TESTS = (
     "tunnels::interop::viaduct_flannel_and_open_vswitch_together",
     "monitoring::prometheus::every_expression_yields_a_series",
     "monitoring::status_page::page_shows",
+    "monitoring::tables::gauges_follow_maps",
     # They are slow, and a default test covers the same feature.
     "monitoring::captures::stalled_trace_reports_lost_packets",
     "encryption::operations::a_running_cluster_turns_encryption_on_and_off",
@@ -96,6 +99,7 @@ SLOW_TESTS = (
     "gossip::gossip_underlay::converges_with_path_mtu_1300",
     "diagnostics::kubectl::commands_query_agents_and_merge_replies",
     "services::nat_offload::long_lived_connections_are_offloaded",
+    "datapath::conntrack_parity::exchanges_complete_with",
     "datapath::qos::dscp_over_ipv6",
     "gossip::route_hijacking::trusted_node_cannot_take_over_older_claims",
 )
@@ -110,6 +114,7 @@ EXCLUSIVE = (
     "af_xdp::fairness::",
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
     "pods::bandwidth_limits::workers_keep_one_rate_together",
+    "pods::bandwidth_limits::workers_and_qdiscs_share_one_rate",
     "datapath::packet_order::",
     "matrix::remaining_pairs",
     "matrix::subset",
@@ -146,12 +151,14 @@ KERNEL_FEATURES = {
         "matrix::only_the_listed_pairs",
         "matrix::remaining_pairs",
         "matrix::subset",
+        "pods::source_grants::required_encryption",
         "router/src::bpf::tests::the_verifier_accepts_the_encryption",
         "tunnels::narrow_path::node_port_uploads_pass_with_encryption",
     ),
     ("direct server return", "6.6"): (
         "bgp::interop::",
         "services::dsr_fragments::",
+        "services::dsr_replies::",
         "services::load_balancer::dsr_",
         "services::mechanisms::explain_names_the_mechanism_that_serves_an_external",
         "tunnels::narrow_path::node_port_uploads_pass_with_direct",
@@ -159,6 +166,7 @@ KERNEL_FEATURES = {
     ("conntrack kfuncs", "6.6"): (
         "services::mechanisms::explain_names_the_mechanism_that_serves_a_pod",
         "services::udp_flows::",
+        "datapath::flow_table::capacity::a_reused_port",
     ),
     ("multi-buffer AF_XDP", "6.6"): (
         "datapath::jumbo::a_worker",

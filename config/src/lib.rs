@@ -40,8 +40,8 @@ pub use model::{
     Hook, HooksConfig, IngressBehavior, IngressCompatibility, IngressConfig, IpfixConfig,
     KubernetesConfig, LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit,
     PodIdentityConfig, PollingMode, PoolConfig, RateConfig, RouteConfig, RoutingMode,
-    RuntimeConfig, SlowPathConfig, StatusPageConfig, TcAttachMode, UnderlayConfig,
-    UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI, WorkersConfig, XdpMode,
+    RuntimeConfig, SlowPathConfig, SourceGrantConfig, StatusPageConfig, TcAttachMode,
+    UnderlayConfig, UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI, WorkersConfig, XdpMode,
 };
 pub use selector::{LabelSelectors, is_label_text};
 pub use validate::is_node_name;

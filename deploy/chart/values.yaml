@@ -37,6 +37,8 @@ policies:
 # Masquerades pod traffic to destinations outside the cluster.
 masquerade:
   enabled: true
+# Lets pods send from further addresses: [{pods: [vpn/gateway-*], prefixes: [10.8.0.0/24]}].
+sourceGrants: []
 # Serves Prometheus metrics on TCP port 7951 of each node.
 metrics:
   enabled: true
@@ -98,6 +100,11 @@ flannelMigration:
 # Limits each agent's token to its own Node. Needs Kubernetes 1.30 or newer.
 admissionPolicy:
   enabled: true
+# Creates a PrometheusRule with the alerts. Needs the Prometheus Operator.
+prometheusRule:
+  enabled: false
+  # The labels that your Prometheus's ruleSelector matches.
+  labels: {}
 
 # Further keys of the configuration file, by table. An example:
 #   config:

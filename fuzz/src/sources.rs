@@ -182,6 +182,7 @@ impl ValueGenerator<'_> {
             af_xdp: false,
             container: false,
             host_ports: Vec::new(),
+            granted_sources: Vec::new(),
             binding: viaduct_agent::InterfaceBinding::Name,
         }
     }
@@ -212,6 +213,7 @@ fn network(vni: u32, own: &str) -> NetworkOptions {
         },
         udp_checksum6: false,
         dscp: Dscp::default(),
+        host_ports: Vec::new(),
         snat_to_gateway: false,
         pod_prefixes: vec![net(own)],
         cluster_prefixes: vec![net("10.244.0.0/22"), net("fd00::/112")],

@@ -18,17 +18,22 @@ struct source_key {
 // The set of source addresses that each pod may use.
 DEFINE_MAP(sources, BPF_MAP_TYPE_HASH, 65536, struct source_key, __u32);
 
+// The further prefixes that the operator has granted. A key has the ifindex as its network.
+DEFINE_MAP_NO_PREALLOC(granted_sources, BPF_MAP_TYPE_LPM_TRIE, 65536, struct prefix_key, __u32);
+
 // The set of all nodes' VTEPs, including this node's. Pods may not send to them.
 DEFINE_MAP_NO_PREALLOC(nodes, BPF_MAP_TYPE_HASH, 262144, struct vtep_key, __u32);
 
 // The fields of a pod's packet that anti-spoofing checks.
 struct antispoof_info {
+	__u32 source_bits; // with `source`, a key of `granted_sources`
 	struct source_key source;
 	struct ip_addr daddr;
 	__u16 udp_dport; // network byte order; 0 if there is no UDP header
 	__u8 ndisc_type; // 0 unless the packet is neighbour discovery
 	bool is_ipv6;
 };
+_Static_assert(__builtin_offsetof(struct antispoof_info, daddr) == sizeof(struct prefix_key), "key");
 
 static __always_inline void antispoof_parse_ipv4(struct iphdr *ip, void *end,
 						 struct antispoof_info *info)
@@ -144,7 +149,8 @@ static __always_inline bool antispoof_allows(const struct antispoof_info *info,
 
 	if (!mac_equal(eth->h_source, dev->mac) ||
 	    info->ndisc_type == NDISC_ROUTER_ADVERTISEMENT || info->ndisc_type == NDISC_REDIRECT ||
-	    (!is_link_local_traffic(info) && !bpf_map_lookup_elem(&sources, &info->source))) {
+	    (!is_link_local_traffic(info) && !bpf_map_lookup_elem(&sources, &info->source) &&
+	     !bpf_map_lookup_elem(&granted_sources, info))) {
 		count_outcome(OUTCOME_SPOOFED);
 		return false;
 	}

@@ -291,6 +291,7 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		if (verdict != VERDICT_PASS)
 			return verdict;
 	}
+	info.source_bits = 32 + 128;
 	info.source.ifindex = view->ifindex;
 	info.ndisc_type = ndisc_type;
 	if (ethertype == bpf_htons(ETH_P_IP)) {

@@ -8,3 +8,4 @@ mod cni_lifetimes;
 mod cni_networks;
 mod host_ports;
 mod runtimes;
+mod source_grants;

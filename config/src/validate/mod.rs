@@ -22,6 +22,7 @@ mod networks;
 mod pods;
 mod prefix;
 mod routes;
+mod source_grants;
 mod status_page;
 mod values;
 
@@ -41,6 +42,9 @@ pub(crate) fn config(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>
     let mut config = base_tables(root, file, problems);
     config.encryption = encryption::encryption(root.encryption.as_ref(), &config, problems);
     config.bgp = bgp::bgp(root.bgp.as_ref(), &config, problems);
+    config.source_grants = (root.source_grants.iter())
+        .map(|it| source_grants::source_grant(it, &config, problems))
+        .collect();
     config
 }
 
@@ -108,7 +112,6 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         problems,
     );
     let ingress = ingress::ingress(root.ingress.as_ref(), kubernetes.is_some(), problems);
-    let networks = networks.into_iter().map(|it| it.network).collect();
     Config {
         file: file.to_owned(),
         node,
@@ -142,10 +145,11 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         policies,
         cilium_policies: kubernetes::cilium_policies(table, policies, problems),
         domains: domains::domains(&root.domains, problems),
-        networks,
+        networks: networks.into_iter().map(|it| it.network).collect(),
         pods,
         routes,
         delegations,
+        source_grants: Vec::new(),
     }
 }
 

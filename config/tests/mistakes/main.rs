@@ -16,6 +16,7 @@ mod load_balancer;
 mod metrics;
 mod overlay;
 mod several;
+mod source_grants;
 mod status_page;
 
 use std::fmt::Write as _;

@@ -14,6 +14,16 @@ use viaduct_services::ruleset::ServiceRuleset;
 
 use crate::options::UnderlayAddresses;
 
+/// The flows that the datapath tracks beside conntrack.
+pub trait TrackedFlows: std::fmt::Debug + Send + Sync {
+    /// Deletes the flows from and to `addresses`.
+    ///
+    /// # Errors
+    ///
+    /// If the flows cannot be listed or deleted.
+    fn forget(&self, addresses: &BTreeSet<IpAddr>) -> std::io::Result<()>;
+}
+
 /// The datapath operations that the reconciler calls.
 ///
 /// A failed call changes nothing, unless its documentation says otherwise. Calls may block for
@@ -64,6 +74,11 @@ pub trait DataPlane: Send {
     ///
     /// Fails if the XDP programs could not be updated.
     fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError>;
+
+    /// Returns the bytes that the workers have sent to a pod, and received from it.
+    fn worker_bytes(&self, _id: PortId) -> [u64; 2] {
+        [0; 2]
+    }
 
     /// Changes [`PodAttachParams::bypasses_workers`] for an attached pod.
     ///
@@ -219,6 +234,11 @@ pub trait DataPlane: Send {
         BTreeSet::new()
     }
 
+    /// Returns the datapath's flows, if it tracks any.
+    fn tracked_flows(&self) -> Option<Arc<dyn TrackedFlows>> {
+        None
+    }
+
     /// Removes the fast-path entries that `changes` affect, so that the userspace workers handle
     /// the matching packets. This method is called before the changes are published in the FIB, so
     /// that the fast path never uses stale state.
@@ -246,11 +266,13 @@ pub struct PodAttachParams<'a> {
     pub mac: MacAddr,
     /// The pod's IP addresses.
     pub addresses: &'a [IpAddr],
+    /// The further sources from which the pod may send to the kernel.
+    pub granted_sources: &'a [IpNet],
     /// Whether the kernel is also configured to forward the traffic of the pod's network, as a
     /// fallback for the datapath.
     pub has_fallback: bool,
     /// Whether the pod's packets are not steered to the workers, because the kernel enforces its
-    /// policies or its bandwidth limit.
+    /// policies, its bandwidth limit or its source grant.
     pub bypasses_workers: bool,
     /// Whether the workers bind `AF_XDP` sockets directly to the queues of the pod's interface. If
     /// not, the interface's eBPF program is attached at tc.

@@ -38,8 +38,8 @@ mod testing;
 
 pub use binding::{InterfaceBinding, InterfaceId};
 pub use cidr_overlaps::CidrOverlaps;
-pub use data_plane::{DataPlane, DataPlaneError, PodAttachParams};
-pub use encryption::{EncryptingInterface, EncryptionOptions};
+pub use data_plane::{DataPlane, DataPlaneError, PodAttachParams, TrackedFlows};
+pub use encryption::{EncryptingInterface, EncryptionOptions, PeerFrontends};
 pub use error::AgentError;
 pub use event_loop::{Agent, AgentHandle};
 pub use fallback::{
@@ -60,7 +60,7 @@ pub use server_interface::{
 };
 pub use status::{
     AgentStatus, FallbackStatus, FirstHop, MtuSource, NarrowPaths, PortState, PortStatus,
-    RouteList, RouteState, RouteStatus, ShapingDrops, StatusHandle,
+    RouteList, RouteState, RouteStatus, ShapingDrops, ShapingStatus, StatusHandle,
 };
 pub use sysctls::store::record_netns;
 pub use viaduct_config::Endpoint;

@@ -33,6 +33,7 @@ pub(crate) fn options() -> AgentOptions {
         af_xdp: false,
         container: false,
         host_ports: Vec::new(),
+        granted_sources: Vec::new(),
         endpoint: viaduct_config::Endpoint {
             name: name.into(),
             interface: format!("pod-{name}"),

@@ -65,6 +65,7 @@ fn options() -> AgentOptions {
             af_xdp: false,
             container: false,
             host_ports: Vec::new(),
+            granted_sources: Vec::new(),
             endpoint: Endpoint {
                 name: "a".into(),
                 interface: "pod-a".into(),

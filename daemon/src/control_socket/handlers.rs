@@ -24,7 +24,7 @@ use crate::orchestrator::{OrchestratorHandle, StateSnapshot};
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::procfs::{ProcessUsage, interface_counters};
 use crate::report::metrics::exposition::{Metrics, MonotonicCounters};
-use crate::report::{self, MetricsInputs, ReportView};
+use crate::report::{self, MetricsInputs, ReportView, TableSample};
 use crate::services::l2_announcer::L2AnnouncerStatus;
 use crate::services::maps::ServiceMaps;
 use crate::util::problem_list::ProblemList;
@@ -64,6 +64,8 @@ pub(crate) struct ControlHandler {
     pub(crate) tables: FibReaderFactory,
     /// The flow records. `None` if flow recording is disabled.
     pub(crate) flows: Option<FlowsHandle>,
+    /// The latest sample of the bounded tables.
+    pub(crate) table_sample: watch::Sender<Arc<TableSample>>,
 }
 
 /// How long a newly started node reports not ready while it has no routes to other nodes. After
@@ -79,6 +81,7 @@ impl ControlHandler {
             agent: self.agent.get(),
             gossip: None,
             services: [self.services.problems.get(), self.health.get()].concat(),
+            dsr_drops: *self.services.dsr_drops.borrow(),
             metrics: self.metrics.get(),
             page: self.page.get(),
             overdue_pod: self.containers.overdue_pod(state),
@@ -89,6 +92,7 @@ impl ControlHandler {
             recent: &self.history,
             balancing: self.balancing.borrow().clone(),
             bgp: self.bgp.status(),
+            table_sample: self.table_sample.borrow().clone(),
         }
     }
 
@@ -145,11 +149,7 @@ impl ControlHandler {
     /// Returns this node's VTEP, or `None` while the underlay has no address.
     pub(crate) fn vtep(&self) -> Option<Vtep> {
         let state = self.orchestrator.state();
-        let key = self
-            .encryption
-            .public_keys()
-            .borrow()
-            .map(|it| it.to_string());
+        let key = self.encryption.advertisements().borrow().clone();
         cluster::vtep(
             state.desired.config(),
             &self.agent.get().underlay_addresses,

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use ipnet::IpNet;
 use tokio::sync::watch;
-use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, UnderlayAddresses};
+use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, TrackedFlows, UnderlayAddresses};
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_ir::PolicyTables;
@@ -28,6 +28,17 @@ impl SharedRouter {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Router> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The flow table, for background tasks that must not keep the [`Router`] alive.
+#[derive(Debug)]
+struct RouterFlows(Weak<Mutex<Router>>);
+
+impl TrackedFlows for RouterFlows {
+    fn forget(&self, addresses: &BTreeSet<IpAddr>) -> std::io::Result<()> {
+        let router = self.0.upgrade().map(SharedRouter);
+        router.map_or(Ok(()), |it| it.lock().programs.forget_flows(addresses))
     }
 }
 
@@ -151,6 +162,7 @@ impl DataPlane for RouterDataPlane {
             vni: pod.vni,
             mac: pod.mac,
             addresses: pod.addresses.to_vec(),
+            granted_sources: pod.granted_sources.to_vec(),
             kernel_fallback: pod.has_fallback,
             bypasses_workers: pod.bypasses_workers,
             sockets: pod.sockets,
@@ -173,6 +185,11 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.set_mac(id, mac))
     }
 
+    fn worker_bytes(&self, id: PortId) -> [u64; 2] {
+        let totals = self.router.lock().port_totals(id);
+        [totals.tx_bytes, totals.rx_bytes]
+    }
+
     fn set_bypasses_workers(&mut self, id: PortId, bypasses: bool) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_bypasses_workers(id, bypasses))
     }
@@ -183,6 +200,10 @@ impl DataPlane for RouterDataPlane {
 
     fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
         self.router.lock().programs.nat_tracked_devices()
+    }
+
+    fn tracked_flows(&self) -> Option<Arc<dyn TrackedFlows>> {
+        Some(Arc::new(RouterFlows(Arc::downgrade(&self.router.0))))
     }
 
     fn can_offload_policy_flows(&self, sockets: bool) -> bool {

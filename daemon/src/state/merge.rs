@@ -14,7 +14,7 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Objects, Pod, Problem};
 
 use super::desired::DesiredState;
-use super::pod_datapath;
+use super::{pod_datapath, source_grants};
 use crate::datapath::options::{network_options, port_options, route_options};
 use crate::kubernetes::cluster;
 
@@ -46,6 +46,7 @@ impl MergeResult {
         if !desired.inherited().is_empty() {
             wanted = with_inherited(sources, &wanted, desired);
         }
+        refused.extend(source_grants::apply(desired, own, &mut wanted));
         refused.extend_from_slice(desired.refused());
         refused.extend(cluster.into_iter().flat_map(cluster::ignored_fields));
         Self {

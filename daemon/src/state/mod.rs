@@ -8,3 +8,4 @@ pub(crate) mod local_pods;
 pub(crate) mod merge;
 mod pod_datapath;
 pub(crate) mod remote_pods;
+mod source_grants;

@@ -109,6 +109,9 @@
 {{- range $name, $table := $tables }}
   {{- printf "[%s]\n%s\n" $name (include "viaduct.tomlKeys" $table) }}
 {{- end }}
+{{- range $values.sourceGrants }}
+  {{- printf "[[source_grants]]\n%s\n" (include "viaduct.tomlKeys" .) }}
+{{- end }}
 {{- range prepend (rest $networks) $network }}
   {{- printf "[[networks]]\n%s\n" (include "viaduct.tomlKeys" .) }}
 {{- end }}

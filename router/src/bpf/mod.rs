@@ -387,7 +387,11 @@ impl BpfDatapath {
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
-        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, is_upgrade, old_flows.is_some())?);
+        let flows = Arc::new(FlowTable::from_ebpf(
+            &mut ebpf,
+            is_upgrade,
+            old_flows.is_some(),
+        )?);
         if let Some(old) = &old_flows {
             // The takeover copies again, and reports errors.
             let _ = old.copy_to(&flows, true);
@@ -483,7 +487,9 @@ impl BpfDatapath {
     pub(crate) fn repair(&mut self) -> usize {
         self.convert_filter_to_link();
         // Without flow accounting, no observer sweeps the table. The next call retries.
-        if let Some((flows, _)) = &mut self.observed && flows.is_due(true) {
+        if let Some((flows, _)) = &mut self.observed
+            && flows.is_due(true)
+        {
             let _ = flows.sweep(|_, _| {});
         }
         let native = self.native.as_mut().map_or(0, NativeRouting::repair);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::RawFd;
 
+use ipnet::IpNet;
 use viaduct_encap::Vni;
 
 use super::BpfDatapath;
@@ -89,7 +90,14 @@ impl BpfDatapath {
         &mut self,
         ifindex: u32,
         addresses: &[IpAddr],
+        granted: &[IpNet],
     ) -> Result<(), RouterError> {
+        for prefix in granted {
+            let doing = format_args!("cannot register the source grant {prefix}");
+            self.maps
+                .granted_sources
+                .set(grant_key(ifindex, prefix), 1, doing)?;
+        }
         for &address in addresses {
             let key = SourceKey {
                 ifindex,
@@ -103,7 +111,13 @@ impl BpfDatapath {
 
     /// Stops allowing a pod to send from these source addresses. If removing an address from the
     /// BPF map fails, `repair` retries the removal.
-    pub(crate) fn remove_sources(&mut self, ifindex: u32, addresses: &[IpAddr]) {
+    pub(crate) fn remove_sources(&mut self, ifindex: u32, addresses: &[IpAddr], granted: &[IpNet]) {
+        for prefix in granted {
+            let _ = self
+                .maps
+                .granted_sources
+                .unset(&grant_key(ifindex, prefix), "");
+        }
         for &address in addresses {
             let address = to_mapped_octets(address);
             let _ = self.maps.sources.unset(&SourceKey { ifindex, address }, "");
@@ -223,6 +237,15 @@ impl ClusterPrefix {
     pub(super) fn entry(self) -> (PrefixKey, u32) {
         let key = prefix_key(self.vni, self.address, self.length);
         (key, u32::from(self.to_workers))
+    }
+}
+
+/// Builds a key of `granted_sources`, which has the ifindex in place of a VNI.
+fn grant_key(ifindex: u32, prefix: &IpNet) -> PrefixKey {
+    PrefixKey {
+        bits: 32 + 128 - u32::from(prefix.max_prefix_len() - prefix.prefix_len()),
+        vni: ifindex.to_ne_bytes(),
+        address: to_mapped_octets(prefix.network()),
     }
 }
 

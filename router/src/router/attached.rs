@@ -126,12 +126,14 @@ pub struct PodAttachment {
     pub vni: Vni,
     /// The pod's MAC. Frames with any other source MAC are dropped.
     pub mac: MacAddr,
-    /// The pod's IP addresses. Packets with any other source address are dropped.
+    /// The pod's IP addresses.
     pub addresses: Vec<IpAddr>,
+    /// The only other sources that the pod may use. They need `bypasses_workers`.
+    pub granted_sources: Vec<ipnet::IpNet>,
     /// Whether the pod's network has a kernel fallback.
     pub kernel_fallback: bool,
     /// Whether the kernel gets the pod's packets that the fast path does not forward, because it
-    /// enforces the pod's network policies or bandwidth limit.
+    /// enforces the pod's network policies, bandwidth limit or source grant.
     pub bypasses_workers: bool,
     /// Whether the pod has AF_XDP sockets in place of the fast path ([`AttachHook::Xdp`]). This must
     /// be true if the workers enforce the pod's bandwidth limit.

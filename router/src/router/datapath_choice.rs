@@ -44,7 +44,7 @@ pub enum FallbackReason {
     NotAttached,
     /// A network policy selects the source or destination pod.
     Policy,
-    /// The source or destination pod has a bandwidth limit.
+    /// The source or destination pod has a bandwidth limit or a source grant.
     BandwidthLimit,
     /// Only the kernel can deliver packets to the destination. The destination is either a host
     /// address or a pod whose traffic is always forwarded by the kernel.
@@ -76,7 +76,7 @@ impl fmt::Display for FallbackReason {
                  take the fast path instead, or AF_XDP; `viaduct flows` shows a connection's \
                  actual datapath"
             }
-            Self::BandwidthLimit => "a pod has a bandwidth limit, which a qdisc enforces",
+            Self::BandwidthLimit => "a pod has a bandwidth limit, which a qdisc enforces, or a source grant",
             Self::Host => "the kernel serves that address on this host",
             Self::Outside => "the destination is not in the cluster's prefixes",
             Self::LinkLocal => "it is for the pod's gateway, which is the kernel",

@@ -293,7 +293,7 @@ impl Router {
         let underlay = self.attached(PortId::UNDERLAY).is_some();
         if let Some(pod) = &attached.pod {
             self.programs
-                .set_sources(attached.ifindex, &pod.addresses)?;
+                .set_sources(attached.ifindex, &pod.addresses, &pod.granted_sources)?;
         }
         self.set_device(port, attached, underlay || port == PortId::UNDERLAY)?;
         if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
@@ -338,7 +338,7 @@ impl Router {
         self.programs.remove_device(attached.ifindex);
         if let Some(pod) = &attached.pod {
             self.programs
-                .remove_sources(attached.ifindex, &pod.addresses);
+                .remove_sources(attached.ifindex, &pod.addresses, &pod.granted_sources);
         }
         self.remove_sockets(port, attached);
         self.workers.remove_port(port, attached);

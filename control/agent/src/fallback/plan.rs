@@ -127,9 +127,11 @@ pub(super) fn own_entries(
     let (network, pods) = (inputs.network, inputs.pods);
     let mut entries = Vec::new();
     if let Some(interface) = inputs.devices.iter().next() {
+        let snat_to_gateway =
+            network.snat_to_gateway || pods.iter().any(|it| !it.pod.granted_sources.is_empty());
         let own = network
             .own_addresses()
-            .chain(subnet_gateways(network, pods).filter(|_| network.snat_to_gateway))
+            .chain(subnet_gateways(network, pods).filter(|_| snat_to_gateway))
             .filter(|own| own.is_ipv4() || inputs.device_v6);
         entries.extend(own.map(|address| KernelEntry::Address {
             interface,

@@ -184,6 +184,8 @@ pub struct PortOptions {
     pub container: bool,
     /// The pod's `hostPort` mappings. The kernel implements them, in the default network only.
     pub host_ports: Vec<HostPort>,
+    /// The prefixes from which the pod may also send. They hold no address of a pod or a node.
+    pub granted_sources: Vec<IpNet>,
     /// The rule that decides whether an interface with the pod's configured interface name belongs
     /// to this pod.
     pub binding: InterfaceBinding,
@@ -216,6 +218,11 @@ impl PortOptions {
         self.endpoint.mac.map(|mac| MacAddr(mac.0))
     }
 
+    /// Returns whether the kernel takes the workers' place for the pod, even without a policy.
+    pub(crate) fn needs_kernel(&self, has_fallback: bool) -> bool {
+        self.is_shaped(has_fallback) || !self.granted_sources.is_empty()
+    }
+
     /// Returns the pod's bandwidth limits, in the units of the FIB.
     pub(crate) fn limits(&self) -> BandwidthLimits {
         let limit = |rate: RateConfig| RateLimit::new(rate.bits_per_second, rate.burst_bits);
@@ -235,6 +242,7 @@ impl PortOptions {
             af_xdp: _,
             container,
             host_ports,
+            granted_sources,
             binding: _,
         } = self;
         endpoint.name == other.name
@@ -246,6 +254,7 @@ impl PortOptions {
             && *sockets == other.sockets
             && *container == other.container
             && *host_ports == other.host_ports
+            && *granted_sources == other.granted_sources
     }
 }
 

@@ -286,10 +286,11 @@ impl<D: DataPlane> Reconciler<D> {
         let vni = network.vni;
         let carried = options.network == 0;
         let addresses = options.addresses.clone();
+        let granted_sources = options.granted_sources.clone();
         let (sockets, container) = (options.sockets, options.container);
         let af_xdp = options.af_xdp && !options.has_limit();
         let bypasses_workers =
-            port.policy_enforced || options.is_shaped(self.options.fallback.is_some());
+            port.policy_enforced || options.needs_kernel(self.options.fallback.is_some());
         self.fib.stage(FibUpdate::PutPort { id, port })?;
         for &address in &addresses {
             self.fib.stage(FibUpdate::PutLocal {
@@ -303,6 +304,7 @@ impl<D: DataPlane> Reconciler<D> {
             vni,
             mac: port.mac,
             addresses: &addresses,
+            granted_sources: &granted_sources,
             has_fallback: carried,
             bypasses_workers,
             sockets,
@@ -334,7 +336,7 @@ impl<D: DataPlane> Reconciler<D> {
             return Ok(());
         };
         let (vni, addresses) = (network.vni, options.addresses.clone());
-        let is_shaped = options.is_shaped(self.options.fallback.is_some());
+        let needs_kernel = options.needs_kernel(self.options.fallback.is_some());
         // The workers get only admitted packets while the FIB marks the pod as policy-enforced.
         if enforced {
             self.remove_steering_filters(id, usize::MAX);
@@ -344,7 +346,7 @@ impl<D: DataPlane> Reconciler<D> {
         port.policy_enforced = enforced;
         self.fib.stage(FibUpdate::PutPort { id, port })?;
         self.fib.publish(&mut self.data_plane)?;
-        if !enforced && !is_shaped {
+        if !enforced && !needs_kernel {
             self.data_plane.set_bypasses_workers(id, false)?;
             for address in addresses {
                 self.data_plane.add_steering_filter(vni, address)?;

@@ -34,7 +34,7 @@ use crate::data_plane::DataPlane;
 use crate::error::AgentError;
 use crate::observe::{ObservedUnderlay, ObservedVtep};
 use crate::options::{AgentOptions, OptionsError, PortOptions, RouteOptions};
-use crate::status::{AgentStatus, FallbackStatus, StatusHandle};
+use crate::status::{AgentStatus, FallbackStatus, ShapingStatus, StatusHandle};
 use endpoint::Port;
 use fib_writer::FibWriter;
 use isolated_pods::PolicyEnforcement;
@@ -72,6 +72,7 @@ pub(crate) struct Reconciler<D> {
     nodes_stale: bool,
     /// The kernel fallback's status, which is included in the agent's status.
     fallback: Option<FallbackStatus>,
+    shaping: ShapingStatus,
     /// The result of the last attempt to pass the VXLAN devices to the datapath. It holds the
     /// devices' ifindexes on success, and the error on failure.
     overlay: Result<[Option<u32>; 2], String>,
@@ -107,6 +108,7 @@ impl<D: DataPlane> Reconciler<D> {
             route_statuses: RouteStatusTable::default(),
             nodes_stale: true,
             fallback: None,
+            shaping: ShapingStatus::default(),
             overlay: Err(String::new()),
             status: watch::Sender::default(),
             status_stale: true,
@@ -152,6 +154,11 @@ impl<D: DataPlane> Reconciler<D> {
         self.data_plane
     }
 
+    pub(crate) fn set_shaping_status(&mut self, status: ShapingStatus) {
+        self.status_stale |= self.shaping != status;
+        self.shaping = status;
+    }
+
     /// Records the kernel fallback's status for the next status report.
     pub(crate) fn set_fallback_status(&mut self, status: &FallbackStatus) {
         if self.fallback.as_ref() != Some(status) {
@@ -193,10 +200,10 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     /// Tells the datapath which destination addresses the kernel must handle. These are the
-    /// addresses of this host, and of the pods whose policies or bandwidth limits it enforces.
+    /// addresses of this host, and of the pods whose policies, limits or grants it enforces.
     fn sync_kernel_addresses(&mut self) {
         let host = self.host.iter().copied();
-        let pods = self.policies.addresses().chain(self.shaped_addresses());
+        let pods = self.policies.addresses().chain(self.kernel_pod_addresses());
         let all: Vec<IpAddr> = host.chain(pods).collect();
         if let Err(error) = self.data_plane.set_host_addresses(&all) {
             warn!(%error, "cannot update host addresses in the datapath; packets to some of them may be \
@@ -204,10 +211,10 @@ impl<D: DataPlane> Reconciler<D> {
         }
     }
 
-    fn shaped_addresses(&self) -> Vec<IpAddr> {
+    fn kernel_pod_addresses(&self) -> Vec<IpAddr> {
         let pods = self.options.ports.iter();
-        let shaped = pods.filter(|it| it.is_shaped(self.options.fallback.is_some()));
-        shaped.flat_map(|it| it.addresses.clone()).collect()
+        let pods = pods.filter(|it| it.needs_kernel(self.options.fallback.is_some()));
+        pods.flat_map(|it| it.addresses.clone()).collect()
     }
 
     /// Replaces the desired pods and routes atomically. Returns the newly added pods and VTEPs. The
@@ -227,9 +234,9 @@ impl<D: DataPlane> Reconciler<D> {
         // This is the last fallible step, and it is atomic.
         let vteps = self.set_routes(routes, now)?;
         let ids = self.set_ports(&ports, now);
-        let shaped = self.shaped_addresses();
+        let before = self.kernel_pod_addresses();
         self.options.ports = ports;
-        if shaped != self.shaped_addresses() {
+        if before != self.kernel_pod_addresses() {
             self.sync_kernel_addresses();
         }
         self.fib.publish_soon(now);

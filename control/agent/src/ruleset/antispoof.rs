@@ -3,7 +3,7 @@
 //!
 //! - A VXLAN packet must come from a known node, with an inner source that belongs to that node.
 //!   The kernel's VXLAN device checks neither.
-//! - A pod must use one of its own source addresses, and must not send VXLAN packets to a node.
+//! - A pod must use its own or a granted source address, and must not send VXLAN packets to a node.
 //! - No pod can reach listeners on the host's 127.0.0.1 (CVE-2020-8558).
 //! - No pod, local or remote, can lower the tunnels' path MTU. Only underlay routers can
 //!   ([`pmtu_antispoof`]).
@@ -19,14 +19,14 @@ use viaduct_fib::{DSR_VNI, KNOWN_SENDER_MARK, VALIDATED_MARK};
 use viaduct_nftables::Family::{V4, V6};
 use viaduct_nftables::Field::{
     Daddr, DaddrType, HopLimit, Icmpv6Type, Iifname, IpFamily, L4Proto, Mark, NextHeader, Payload,
-    Saddr, SourceMac, UdpDport,
+    Saddr, SaddrType, SourceMac, UdpDport,
 };
 use viaduct_nftables::{
     Chain, Element, Family, Field, Hook, Key, Rule, Set, Table, Value, Verdict, priority,
 };
 
 use super::node_sets::{NodeSets, node_set};
-use super::{LOOPBACK, interlock, pmtu_antispoof};
+use super::{LOOPBACK, interlock, pmtu_antispoof, source_grants};
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The known MACs of pods, by interface name.
@@ -49,7 +49,8 @@ const POD_MACS: &str = "pods_mac";
 const TUNNELS: &str = "tunnels";
 const DEFAULT_NETWORK: &str = "pods";
 const OTHER_NETWORKS: &str = "isolated";
-const DISCOVERY: &str = "discovery";
+const GRANTED_SOURCE: &str = "granted";
+pub(super) const DISCOVERY: &str = "discovery";
 const FOREIGN_SOURCE: &str = "othersip";
 const FOREIGN_SOURCE6: &str = "othersip6";
 
@@ -85,6 +86,12 @@ pub(super) fn fill(
     table.add_chain(DISCOVERY, discovery());
     table.add_chain(FOREIGN_SOURCE, Chain::new([Rule::new().counter().drop()]));
     table.add_chain(FOREIGN_SOURCE6, foreign_source6());
+    for (family, chain) in [(V4, FOREIGN_SOURCE), (V6, FOREIGN_SOURCE6)] {
+        for granted in source_grants::sent(&options.ports, family) {
+            table.add_chain(GRANTED_SOURCE, granted_source());
+            table.prepend_rule(chain, granted.goto(GRANTED_SOURCE));
+        }
+    }
     table.add_chain(DEFAULT_NETWORK, default_network(options));
     table.add_chain(OTHER_NETWORKS, other_networks());
     table.add_chain("guard", dispatch(options, network));
@@ -210,14 +217,27 @@ fn default_network(options: &AgentOptions) -> Chain {
             .drop(),
         foreign_source(V4).goto(FOREIGN_SOURCE),
         foreign_source(V6).goto(FOREIGN_SOURCE6),
+    ]);
+    rules.extend(check_destination());
+    Chain::new(rules)
+}
+
+/// Returns the rules that drop a pod's packets to loopback, multicast and broadcast addresses.
+fn check_destination() -> [Rule; 3] {
+    [
         Rule::new()
             .is_any_of(Daddr(V4), [LOOPBACK, MULTICAST, BROADCAST])
             .counter()
             .drop(),
         Rule::new().is(Daddr(V6), MULTICAST6).jump(DISCOVERY),
         Rule::new().is(Daddr(V6), MULTICAST6).counter().drop(),
-    ]);
-    Chain::new(rules)
+    ]
+}
+
+/// Returns the chain for packets from a granted prefix, which may contain an address of this host.
+fn granted_source() -> Chain {
+    let of_host = Rule::new().is(SaddrType, Value::LOCAL).counter().drop();
+    Chain::new([of_host].into_iter().chain(check_destination()))
 }
 
 /// Returns the chain that lets pods outside the default network send only neighbour discovery.

@@ -5,8 +5,8 @@ use viaduct_nftables::Field::{CtDirection, CtStatus, Daddr, Iifname, Mark, Saddr
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 use viaduct_services::ruleset::frontend_dnat_matches;
 
-use super::{OWN_INTERFACE_PREFIX, antispoof, of_family};
-use crate::options::NetworkOptions;
+use super::{OWN_INTERFACE_PREFIX, antispoof, of_family, source_grants};
+use crate::options::{NetworkOptions, PortOptions};
 
 /// The mark bit. No other mark of Viaduct has it, and neither do those of kube-proxy, the CNI
 /// plugins, Istio or Tailscale.
@@ -19,6 +19,7 @@ const AFTER_FIREWALLS: i32 = priority::FILTER + 1000;
 pub(super) fn fill(
     table: &mut Table,
     network: &NetworkOptions,
+    pods: &[PortOptions],
     overlay: &[Value],
     has_services: bool,
 ) {
@@ -34,6 +35,9 @@ pub(super) fn fill(
             to_pod.clone().is(CtDirection, Value::REPLY),
             to_pod.has_flag(CtStatus, Value::DNAT),
         ]);
+        matches.extend(source_grants::sent(pods, family));
+        let to_granted = source_grants::received(pods, family);
+        matches.extend(to_granted.map(|it| it.is(CtDirection, Value::REPLY)));
         matches.extend(
             frontend_dnat_matches(family)
                 .into_iter()

@@ -17,6 +17,7 @@ pub(crate) mod node_sets;
 mod notrack;
 mod pmtu_antispoof;
 pub(crate) mod render;
+mod source_grants;
 mod source_nat;
 mod unshaped;
 
@@ -97,6 +98,7 @@ pub(crate) fn build_table(
     pmtu_antispoof::fill(&mut table, cluster, &overlay, underlay);
     if options.underlay.requires_encryption() {
         encryption::confine_vxlan(&mut table, network, underlay);
+        encryption::snat_host_requests(&mut table, network, &options.underlay);
     }
     node_clients::fill(&mut table, options, &overlay, devices.overlay_mtu);
     unshaped::fill(&mut table, devices.unshaped);
@@ -121,17 +123,18 @@ pub(crate) fn build_table(
             dns_proxy::fill(&mut table, network, plan, cluster_rules.lacks_zones);
         }
     }
+    if cluster_rules.marks_forwarded {
+        host_forward::fill(&mut table, network, &options.ports, &overlay, has_services);
+    }
+    if cluster_rules.has_flowtable {
+        flowtables::fill(&mut table, &options.ports);
+    }
+    source_grants::fill(&mut table, options, &overlay, cluster_rules.policies);
+    interlock::fill(&mut table, has_policies, has_services);
+    notrack::fill(&mut table, network, has_policies);
     if let Some(size) = cluster_rules.conntrack_size {
         conntrack_quota::fill(&mut table, network, nodes, size);
     }
-    if cluster_rules.marks_forwarded {
-        host_forward::fill(&mut table, network, &overlay, has_services);
-    }
-    if cluster_rules.has_flowtable {
-        flowtables::fill(&mut table);
-    }
-    interlock::fill(&mut table, has_policies, has_services);
-    notrack::fill(&mut table, network, has_policies);
     let source_nat = SourceNat {
         network,
         pods: &options.ports,

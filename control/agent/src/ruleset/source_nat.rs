@@ -5,6 +5,7 @@
 //!   this node's kernel, which can reverse the NAT, rather than to a worker. Local pods' packets
 //!   keep their source if eBPF programs track the connection ([`nat_tracking`]).
 //! - With Cilium's policies, sources that are not the host's get the [`gateway_address`] instead.
+//!   Granted sources always do.
 //! - That SNAT runs before other source NAT, such as kube-proxy's at `srcnat`. At equal priority
 //!   the kernel runs the newest chain first, and a reply to the node's underlay IP would bypass the
 //!   tunnel.
@@ -25,7 +26,7 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, SourcePort, Table, Value, prio
 use viaduct_services::ruleset::dnat_matches;
 
 use super::node_sets::node_set;
-use super::{LOOPBACK, antispoof, nat_tracking, of_family};
+use super::{LOOPBACK, antispoof, nat_tracking, of_family, source_grants};
 use crate::options::{NetworkOptions, PortOptions, UnderlayAddresses};
 
 /// The mark bit with which kube-proxy requests masquerading (`--iptables-masquerade-bit`).
@@ -53,6 +54,7 @@ impl SourceNat<'_> {
     pub(super) fn fill(&self, table: &mut Table, masquerade: Option<&[IpNet]>) {
         let own_addresses = || self.network.own_addresses();
         let snat = own_addresses().flat_map(|own| self.snat_rules(own));
+        let snat = own_addresses().map(|own| self.skip_egress(own)).chain(snat);
         table.add_chain(
             "translated",
             Chain::nat(Hook::Postrouting, priority::SRCNAT - 5, snat),
@@ -62,10 +64,26 @@ impl SourceNat<'_> {
             (leaving.into_iter())
                 .flat_map(move |it| self.masquerade(it, own, SourcePort::Preserved))
         });
+        let to_granted =
+            own_addresses().flat_map(|own| source_grants::received(self.pods, Family::of(own)));
+        let egress = to_granted.map(Rule::accept).chain(egress);
         table.add_chain(
             "outside",
             Chain::nat(Hook::Postrouting, priority::SRCNAT, egress),
         );
+    }
+
+    /// Returns the shortcut for flows to outside, which match none of [`Self::snat_rules`].
+    fn skip_egress(&self, own: IpAddr) -> Rule {
+        let family = Family::of(own);
+        Rule::new()
+            .is_not(CtStatus.masked(Value::DNAT), Value::DNAT)
+            .is_none_of(
+                Daddr(family),
+                of_family(&self.network.cluster_prefixes, family),
+            )
+            .is_none_of(Oifname, self.overlay.iter().copied())
+            .accept()
     }
 
     /// Returns the rules that bring replies back to this node, for the family of its overlay
@@ -81,17 +99,16 @@ impl SourceNat<'_> {
             .is_any_of(Saddr(family), cluster())
             .is_any_of(Daddr(family), cluster());
         let mut rules = Vec::new();
-        if self.network.snat_to_gateway {
-            let external = into_tunnel.clone().is_not(SaddrType, Value::LOCAL);
-            let mut pods = self.pods.iter().filter(|it| it.network == 0);
-            match gateway_address(&self.network.pod_prefixes, own.is_ipv6()) {
-                Some(to) if !pods.any(|it| it.addresses.contains(&to)) => {
-                    rules.extend(self.snat(external, to, SourcePort::Random));
-                }
-                // The client would pass for this node or for a pod.
-                _ => rules.push(external.counter().drop()),
-            }
-        }
+        let granted = self
+            .pods
+            .iter()
+            .flat_map(|it| of_family(&it.granted_sources, family));
+        let external = if self.network.snat_to_gateway {
+            into_tunnel.clone()
+        } else {
+            into_tunnel.clone().is_any_of(Saddr(family), granted)
+        };
+        rules.extend(self.snat_to_gateway(external.is_not(SaddrType, Value::LOCAL), own));
         rules.extend(self.snat(dnated().then(&into_tunnel), own, SourcePort::Random));
         rules.extend(self.snat(into_tunnel, own, SourcePort::Preserved));
         rules.push(dnated().then(&self.keep_pod_source(family)));
@@ -132,6 +149,18 @@ impl SourceNat<'_> {
             );
         }
         rules
+    }
+
+    /// Returns the rules that SNAT the packets of `matches` to the gateway in the family of `own`.
+    fn snat_to_gateway(&self, matches: Rule, own: IpAddr) -> Vec<Rule> {
+        let mut pods = self.pods.iter().filter(|it| it.network == 0);
+        match gateway_address(&self.network.pod_prefixes, own.is_ipv6()) {
+            Some(to) if !pods.any(|it| it.addresses.contains(&to)) => {
+                self.snat(matches, to, SourcePort::Random).collect()
+            }
+            // The client would pass for this node or for a pod.
+            _ => vec![matches.counter().drop()],
+        }
     }
 
     /// Returns the rules that SNAT the packets of `matches` to this node's address `own`.

@@ -12,6 +12,7 @@ mod base_chains;
 mod connection_state;
 mod dns_proxy;
 pub(crate) mod domain_sets;
+mod granted;
 mod in_transit;
 mod interlock;
 mod ip_blocks;
@@ -41,6 +42,7 @@ use viaduct_nftables::{Element, Family, Key, Set, Table};
 pub use self::base_chains::FROM_POD;
 use self::base_chains::base_chains;
 use self::domain_sets::DomainElements;
+use self::granted::FirstChains;
 pub use self::ipvs::FROM_POD_BEFORE_IPVS;
 use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
 use self::pod_chains::PodChains;
@@ -63,6 +65,7 @@ pub struct PolicyRuleset {
     pub fast_path: PolicyTables,
     /// The numbers by which the rules look up the addresses of their domain peers.
     pub domain_numbers: Arc<BTreeMap<Arc<DomainSet>, u32>>,
+    first_chains: Arc<FirstChains>,
 }
 
 /// An incremental compiler from a node's policies to a [`PolicyRuleset`].
@@ -82,6 +85,7 @@ pub struct PolicyRules {
     /// The chains and sets that depend on the rules of this node's pods, but not on which pods the
     /// rules select as peers.
     local_pods: Table,
+    first_chains: Arc<FirstChains>,
     fast_path: TableCompiler,
 }
 
@@ -100,6 +104,7 @@ impl PolicyRules {
             sets: RuleSets::default(),
             base_chains: ipvs::with_ipvs_chains(base_chains(cluster)),
             local_pods: Table::default(),
+            first_chains: Arc::default(),
             fast_path: TableCompiler::default(),
         };
         // The base chains need their sets and maps even if there are no policies.
@@ -139,6 +144,7 @@ impl PolicyRules {
             domain_numbers: Arc::clone(&self.sets.domains.by_set),
             policies: Arc::clone(&self.policies),
             generation: self.generation,
+            first_chains: Arc::clone(&self.first_chains),
             table,
             fast_path: self.fast_path.tables.clone(),
         }
@@ -167,9 +173,11 @@ impl PolicyRules {
     /// to its chains. Drops the sets that no chain uses.
     fn update_local_pods(&mut self, policies: &Policies) {
         let mut table = selected_pod_sets(policies);
+        let mut first_chains = FirstChains::new();
         for chains in &mut self.chains {
-            chains.update(policies, &mut self.sets, &mut table);
+            chains.update(policies, &mut self.sets, &mut table, &mut first_chains);
         }
+        self.first_chains = Arc::new(first_chains);
         let rules = || self.chains.iter().flat_map(PodChains::rules);
         self.sets.pods.retain_used_by(rules());
         let domains = rules().flat_map(DirectionRules::domains);

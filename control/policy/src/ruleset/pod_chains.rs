@@ -11,6 +11,7 @@ use viaduct_ir::{DirectionRules, Isolation, Policies};
 use viaduct_nftables::Field::Saddr;
 use viaduct_nftables::{Chain, Family, Key, Set, Table, Verdict};
 
+use super::granted::FirstChains;
 use super::names::NameAllocator;
 use super::rule_chains::{RenderedRules, Renderer, RuleSets};
 use super::variant::{ChainVariant, PeerRole};
@@ -37,7 +38,13 @@ impl PodChains {
 
     /// Updates the chains for `policies`, and adds them and their verdict maps to `table`. The sets
     /// that new chains need are created in `sets`.
-    pub(super) fn update(&mut self, policies: &Policies, sets: &mut RuleSets, table: &mut Table) {
+    pub(super) fn update(
+        &mut self,
+        policies: &Policies,
+        sets: &mut RuleSets,
+        table: &mut Table,
+        first_chains: &mut FirstChains,
+    ) {
         let variant = self.variant;
         for family in Family::ALL {
             for peer in [PeerRole::Client, PeerRole::Server] {
@@ -50,6 +57,7 @@ impl PodChains {
             ChainVariant::Audited => &policies.audited,
         };
         for (address, peer, number) in self.render(pods, sets) {
+            first_chains.insert((address, variant, peer), number);
             let jump = Verdict::Jump(variant.chain_name(number).into());
             let map = variant.map_name(peer, Family::of(address));
             table.insert(&map, Key::new(address).with_verdict(&jump));

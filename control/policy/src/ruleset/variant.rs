@@ -18,7 +18,7 @@ pub(super) enum PeerRole {
 }
 
 /// A variant of the nftables policy chains.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ChainVariant {
     /// Enforces policies on packets from the client.
     Request,

@@ -40,6 +40,7 @@ fn without_reloadable(config: &Config) -> Config {
     config.pods.clear();
     config.routes.clear();
     config.delegations.clear();
+    config.source_grants.clear();
     config.bgp = None;
     config.containers = viaduct_config::ContainersConfig::default();
     if let Some(balancer) = &mut config.load_balancer {
@@ -50,6 +51,7 @@ fn without_reloadable(config: &Config) -> Config {
     }
     if let Some(encryption) = &mut config.encryption {
         encryption.peers.clear();
+        encryption.host_ports.clear();
     }
     if let Some(gossip) = &mut config.gossip {
         // Peers and the limits on their claims may change. The trusted keys may not.

@@ -1,0 +1,186 @@
+//! Tests of `[[source_grants]]`, with a pod that routes a VPN's addresses.
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::common::{
+    AgentSetup, Namespace, Pod, TestAttachMode, Topology, TopologyBuilder, address_echo_server,
+    observed_source, wait_for,
+};
+
+/// An address of each family in a namespace.
+type End<'a> = (&'a Namespace, [String; 2]);
+
+const PODS: [(u8, &str); 3] = [(1, "vpn"), (1, "near"), (2, "far")];
+const GRANTED: [&str; 2] = ["10.8.0.2", "fd08::2"];
+const GATEWAY: [&str; 2] = ["10.244.1.1", "fd00:10:244:1::1"];
+const OTHER_NODE: [&str; 2] = ["192.0.2.2", "fd00:99::2"];
+
+/// Returns a grant whose last prefix has the nodes' addresses.
+fn grant(pod: &str) -> String {
+    format!(
+        "[[source_grants]]\npods = ['{pod}']\nprefixes = ['10.8.0.0/24', 'fd08::/64', '192.0.2.0/24']\n"
+    )
+}
+
+fn own(pod: &Pod) -> End<'_> {
+    (&pod.namespace, [pod.v4(), pod.v6()])
+}
+
+fn add_addresses<'a>(namespace: &'a Namespace, addresses: [&str; 2]) -> End<'a> {
+    let [v4, v6] = addresses;
+    namespace.ip(&[
+        &format!("address add {v4} dev lo"),
+        &format!("address add {v6} dev lo nodad"),
+    ]);
+    (namespace, addresses.map(Into::into))
+}
+
+/// Gives the first pod the granted addresses, and routes them to it.
+fn route_to_vpn<'a>(host: &Namespace, vpn: &'a Pod) -> End<'a> {
+    host.run(&format!("ip route add 10.8.0.0/16 via {}", vpn.v4()));
+    host.run(&format!("ip route add fd08::/16 via {}", vpn.v6()));
+    add_addresses(&vpn.namespace, GRANTED)
+}
+
+/// Sends a datagram in each family, and a reply to each that arrives. Returns the sources that
+/// arrive, and the number of replies that do.
+fn exchange(from: &End<'_>, to: &End<'_>) -> (Vec<String>, usize) {
+    let (mut sources, mut replies) = (Vec::new(), 0);
+    for family in 0..2 {
+        let [client, server] = [from, to].map(|(namespace, addresses)| {
+            let socket = namespace.enter(|| UdpSocket::bind((&*addresses[family], 0)));
+            let socket = socket.expect("a port");
+            socket
+                .set_read_timeout(Some(Duration::from_millis(150)))
+                .expect("an option");
+            socket
+        });
+        client
+            .send_to(b"?", server.local_addr().expect("an address"))
+            .expect("sent");
+        if let Ok((_, source)) = server.recv_from(&mut [0]) {
+            sources.push(source.ip().to_string());
+            let reply = server
+                .send_to(b"!", source)
+                .and_then(|_| client.recv(&mut [0]));
+            replies += usize::from(reply.is_ok());
+        }
+    }
+    (sources, replies)
+}
+
+#[track_caller]
+fn await_exchange(from: &End<'_>, to: &End<'_>, seen_as: [&str; 2]) {
+    let expected = (seen_as.map(String::from).to_vec(), 2);
+    wait_for(&format!("{:?} to reach {:?}", from.1, to.1), || {
+        exchange(from, to) == expected
+    });
+}
+
+#[track_caller]
+fn assert_dropped(from: &End<'_>, to: &End<'_>) {
+    assert_eq!(exchange(from, to), (Vec::new(), 0));
+}
+
+fn check_grant(mut cluster: Topology<3, 2>) {
+    let ([vpn, near, far], [agent, _]) = (&cluster.pods, &mut cluster.agents);
+    let host = &cluster.nodes[0].namespace;
+    let granted = route_to_vpn(host, vpn);
+    let to_host = (host, ["192.0.2.1", "fd00:99::1"].map(Into::into));
+    let _server = address_echo_server(&vpn.namespace);
+    await_exchange(&granted, &own(near), GRANTED);
+    await_exchange(&granted, &to_host, GRANTED);
+    await_exchange(&granted, &own(far), GATEWAY);
+    await_exchange(&own(vpn), &own(far), [&vpn.v4(), &vpn.v6()]);
+    assert_eq!(
+        observed_source(&near.namespace, GRANTED[0], 8080),
+        near.v4()
+    );
+
+    let not_granted = add_addresses(&vpn.namespace, ["10.8.1.2", "fd08:1::2"]);
+    assert_dropped(&not_granted, &own(near));
+    assert_dropped(&add_addresses(&vpn.namespace, OTHER_NODE), &own(near));
+    assert!(agent.problems_text().contains("source grant 192.0.2.0/24"));
+    assert_dropped(
+        &add_addresses(&near.namespace, ["10.8.0.3", "fd08::3"]),
+        &to_host,
+    );
+
+    let allow = |from: &str, to: &str| {
+        let peer = |app: &str| json!({ "podSelector": { "matchLabels": { "app": app } } });
+        let mut spec = peer("vpn");
+        spec["ingress"] = json!([{ "from": [peer(from)] }]);
+        spec["egress"] = json!([{ "to": [peer(to)] }]);
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": { "name": "vpn", "namespace": "shop" }, "spec": spec,
+        });
+        cluster.bed.manifest("policy.yaml", &policy.to_string());
+    };
+    allow("far", "near");
+    wait_for("the policy", || agent.status().isolated == 1);
+    await_exchange(&granted, &own(near), GRANTED);
+    assert_dropped(&granted, &own(far));
+    assert_dropped(&own(near), &granted);
+    allow("near", "far");
+    await_exchange(&granted, &own(far), GATEWAY);
+
+    agent.kill();
+    await_exchange(&granted, &own(far), GATEWAY);
+    await_exchange(&own(near), &granted, [&near.v4(), &near.v6()]);
+    assert_dropped(&granted, &own(near));
+    assert_dropped(&granted, &to_host);
+    assert_dropped(&not_granted, &own(far));
+
+    agent.start();
+    agent.reload(|it| it.replace("pods = ['", "pods = ['no-"));
+    wait_for("the revocation", || {
+        exchange(&granted, &own(far)).0.is_empty()
+    });
+    await_exchange(&own(vpn), &own(far), [&vpn.v4(), &vpn.v6()]);
+}
+
+fn setup(more: &str, hooks: Option<TestAttachMode>) -> AgentSetup<'_> {
+    AgentSetup {
+        more,
+        hooks,
+        slow_path: "masquerade = true",
+        ..AgentSetup::default()
+    }
+}
+
+#[test]
+fn a_granted_container_sends_from_its_prefixes_under_its_policies() {
+    let more = format!("policies = true\n{}", grant("shop/veth-v*"));
+    check_grant(TopologyBuilder::new().start_with_cni(PODS, &setup(&more, None), |_| json!({})));
+}
+
+#[test]
+fn grants_hold_in_the_other_attach_modes() {
+    let more = format!("policies = true\nservices = true\n{}", grant("veth-vpn"));
+    for hooks in [
+        TestAttachMode::Tc,
+        TestAttachMode::Xdp,
+        TestAttachMode::AfXdp,
+    ] {
+        check_grant(TopologyBuilder::new().start(PODS, &setup(&more, Some(hooks))));
+    }
+}
+
+#[test]
+fn required_encryption_keeps_granted_sources_in_the_tunnel() {
+    let mut hosts = TopologyBuilder::<2>::new();
+    hosts.encrypted = true;
+    let cluster = hosts.start(PODS, &setup(&grant("veth-vpn"), None));
+    let ([vpn, _, far], [host, other]) = (&cluster.pods, &cluster.nodes);
+    let granted = route_to_vpn(&host.namespace, vpn);
+    await_exchange(&granted, &own(far), GATEWAY);
+    assert_dropped(&granted, &(&other.namespace, OTHER_NODE.map(Into::into)));
+
+    // An address that the host gains later is refused too.
+    add_addresses(&host.namespace, GRANTED);
+    assert_dropped(&granted, &own(far));
+}
