@@ -1,6 +1,8 @@
 //! Tests of network policies.
 
+mod address_reuse;
 mod cilium;
+mod conntrack_helpers;
 mod enforcement;
 mod ipvs_and_flowtables;
 mod policies_by_gossip;

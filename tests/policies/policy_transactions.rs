@@ -96,8 +96,6 @@ fn no_packet_passes_while_the_table_comes_and_goes() {
     let host = &shop.nodes[0].namespace;
     let file = shop.bed.manifests().with_file_name("ruleset.nft");
     let ruleset = format!("flush ruleset\n{}", host.run("nft list ruleset"));
-    // Without these declarations, restoring the conntrack quota's elements takes minutes.
-    assert_eq!(ruleset.matches("\n\t\tct count over").count(), 2);
     fs::write(&file, ruleset).expect("a file");
     let restore = format!("nft -f {}", file.display());
     for command in [&restore, "nft flush ruleset", &restore].repeat(25) {

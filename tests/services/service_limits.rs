@@ -2,7 +2,7 @@
 //! of SNAT ports and of conntrack.
 
 use crate::common::{
-    Namespace, PYTHON, Pod, Process, SERVICE, Topology, probe_addresses, run_ok, script, wait_for,
+    PYTHON, Pod, Process, SERVICE, Topology, probe_addresses, run_ok, script, wait_for,
 };
 
 /// Checks that `viaduct drops` counts packets under the reason `conntrack` when SNAT has no free
@@ -33,62 +33,6 @@ fn clients_without_a_free_source_port_are_counted() {
     wait_for("a reply to a pod", || {
         probe_addresses(&app.namespace, SERVICE[0], 80).is_some()
     });
-}
-
-/// A script that opens a TCP connection to the node, and then COUNT UDP flows. It
-/// fails unless the TCP connection still works afterwards.
-const OPEN_FLOWS: &str = "import socket, sys
-count = int(sys.argv[1])
-kept = socket.create_connection(('192.0.2.1', 9009), timeout=60)
-sockets = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(count // 10_000)]
-for it in sockets:
-    for port in range(10_000, 20_000):
-        it.sendto(b'x', ('192.0.2.1', port))
-kept.sendall(b'x')
-assert kept.recv(1) == b'x'";
-
-const ECHO: &str = "import socket
-server = socket.create_server(('', 9009))
-print('ready', flush=True)
-while True:
-    client = server.accept()[0]
-    client.sendall(client.recv(1))";
-
-#[test]
-fn one_pod_cannot_fill_the_conntrack_table() {
-    let cluster = Topology::web_service("");
-    let [app, near, _] = &cluster.pods;
-    let node = &cluster.nodes[0].namespace;
-    let python = |at: &Namespace, text: &str| {
-        let mut command = at.command(PYTHON);
-        command.args(["-c", text]);
-        command
-    };
-    let sysctl = |name: &str| -> u32 {
-        let value = node.run(&format!("sysctl -n net.netfilter.nf_conntrack_{name}"));
-        value.trim().parse().expect("a number")
-    };
-    let open = |pod: &Pod, count: u32| {
-        run_ok(python(&pod.namespace, OPEN_FLOWS).arg(count.to_string()));
-        sysctl("count")
-    };
-    let mut server = Process::start(python(node, ECHO));
-    assert_eq!(server.line(), "ready");
-    node.run("sysctl -qw net.netfilter.nf_conntrack_udp_timeout=900");
-
-    let quota = sysctl("max") / 8 * 3;
-    let used = open(app, quota + 30_000);
-    assert!(
-        (quota * 9 / 10..quota + 1000).contains(&used),
-        "{used} of {quota}"
-    );
-    let drops = cluster.agents[0].drops().drops;
-    let denied = drops.iter().find(|it| it.reason == "conntrack-quota");
-    assert!(denied.is_some_and(|it| it.packets > 10_000), "{drops:?}");
-    assert!(
-        open(near, 10_000) > used + 9000,
-        "another pod is not affected"
-    );
 }
 
 /// A script that adds assured UDP entries to conntrack until the table is full. The kernel never

@@ -275,30 +275,14 @@ fn a_node_local_cache_takes_over_a_cluster_ip() {
 }
 
 #[test]
-fn the_fast_path_holds_a_bounded_share_of_conntrack() {
+fn the_kernel_can_evict_the_entries_of_the_fast_path() {
     let Some(cluster) = cluster() else { return };
     let (to, server) = ((SERVICE[0], 80), socket(&cluster.pods[1], 8080));
-    // The agent has read the long timeout once a new entry has it.
-    wait_for("the new timeout", || {
-        let client = open_on_fast_path(&cluster, to, &server);
-        let port = client.local_addr().expect("an address").port();
-        let entry =
-            (cluster.nodes[0].namespace).run(&format!("conntrack -L -p udp --sport {port}"));
-        entry
-            .split_whitespace()
-            .nth(2)
-            .and_then(|it| it.parse::<u32>().ok())
-            > Some(800)
-    });
-    let before = kernel_datagrams(&cluster);
-    cluster.pods[0].namespace.enter(|| {
-        for port in 10_000..60_000 {
-            let sent = UdpSocket::bind(("0.0.0.0", port)).and_then(|it| it.send_to(&[0], to));
-            sent.expect("a datagram");
-        }
-    });
-    let opened = 50_000 - (kernel_datagrams(&cluster) - before);
-    let size = (cluster.nodes[0].namespace).run("sysctl -n net.netfilter.nf_conntrack_max");
-    let limit = 32_768.min(size.trim().parse::<u32>().expect("a number") / 8);
-    assert!((1..=limit).contains(&opened), "{opened} of {limit}");
+    let client = open_on_fast_path(&cluster, to, &server);
+    let port = client.local_addr().expect("an address").port();
+    let entry = (cluster.nodes[0].namespace).run(&format!("conntrack -L -p udp --sport {port}"));
+    assert!(
+        entry.contains("dport=80 ") && !entry.contains("ASSURED"),
+        "{entry}"
+    );
 }

@@ -154,6 +154,30 @@ pub async fn connected_addresses(
     .await
 }
 
+/// Estimates which client has the most entries, and its share in percent. The kernel dumps in hash
+/// order, so the first entries are a random sample.
+///
+/// # Errors
+///
+/// As for [`translated_tuples`].
+pub async fn heaviest_conntrack_client() -> io::Result<Option<(IpAddr, usize)>> {
+    const SAMPLE_SIZE: usize = 1000;
+    let request = ConntrackMessage::Get(Vec::new());
+    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
+    let (mut clients, mut total) = (Vec::new(), 0);
+    while total < SAMPLE_SIZE
+        && let Some(part) = dump.next().await?
+    {
+        part.error.map_or(Ok(()), Err)?;
+        total += part.messages.len();
+        let entries = part.messages.iter().filter_map(tuples);
+        clients.extend(entries.filter_map(|(original, _)| Some(ends(original)?.0.ip())));
+    }
+    clients.sort_unstable();
+    let most = clients.chunk_by(|a, b| a == b).max_by_key(|it| it.len());
+    Ok(most.map(|it| (it[0], it.len() * 100 / total)))
+}
+
 /// Collects what `select` returns for the original and reply tuples of each conntrack entry.
 async fn collect<T, C: Default + Extend<T>>(
     select: impl Fn(&[Tuple], &[Tuple]) -> Option<T>,
@@ -272,26 +296,39 @@ pub(crate) async fn exchange(
 }
 
 /// A reply that is read one datagram at a time, so that a dump needs no memory per entry.
-struct Replies {
+pub(crate) struct Replies {
     socket: TokioSocket,
     has_ended: bool,
 }
 
 impl Replies {
-    async fn request(
+    pub(crate) async fn request(
         family: NetfilterProtoFamily,
         message: ConntrackMessage,
+        flags: u16,
+    ) -> io::Result<Self> {
+        Self::request_all(vec![(family, message)], flags).await
+    }
+
+    /// Sends several requests in one datagram. The kernel executes all, but only the first reply
+    /// can be read.
+    pub(crate) async fn request_all(
+        requests: Vec<(NetfilterProtoFamily, ConntrackMessage)>,
         flags: u16,
     ) -> io::Result<Self> {
         let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
         socket.socket_mut().bind_auto()?;
         let mut header = NetlinkHeader::default();
         header.flags = NLM_F_REQUEST | flags;
-        let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
-        let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        for (family, message) in requests {
+            let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
+            let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
+            request.finalize();
+            let start = bytes.len();
+            bytes.resize(start + request.buffer_len(), 0);
+            request.serialize(&mut bytes[start..]);
+        }
         socket.send_to(&bytes, &sys::SocketAddr::new(0, 0)).await?;
         Ok(Self {
             socket,
@@ -300,7 +337,7 @@ impl Replies {
     }
 
     /// Reads the next datagram. Returns `None` after the end of a dump, an ACK or an error.
-    async fn next(&mut self) -> io::Result<Option<ConntrackReply>> {
+    pub(crate) async fn next(&mut self) -> io::Result<Option<ConntrackReply>> {
         if self.has_ended {
             return Ok(None);
         }

@@ -16,6 +16,7 @@ mod bridges;
 mod conntrack;
 mod conntrack_insert;
 mod conntrack_nat;
+mod conntrack_sweep;
 mod entries;
 mod error;
 mod events;
@@ -35,12 +36,13 @@ pub use addresses::InterfaceAddress;
 pub use bridges::Bridge;
 pub use conntrack::{
     ConntrackFlow, connected_addresses, delete_conntrack_entries, delete_flowtable_entries,
-    delete_unanswered_connections, translated_tuples,
+    delete_unanswered_connections, heaviest_conntrack_client, translated_tuples,
 };
 pub use conntrack_insert::{TcpPhase, delete_tcp_connection, insert_nat_connection};
 pub use conntrack_nat::{
     NatOffloadBlocker, PreNatTuple, prepare_nat_offload, translated_destination,
 };
+pub use conntrack_sweep::{ConntrackEntry, retain_conntrack_entries};
 pub use entries::{
     EntryChange, IfindexNames, KernelEntries, KernelEntry, KernelEntryKey, KernelRouteTarget,
     PROTOCOL,

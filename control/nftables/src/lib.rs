@@ -10,6 +10,7 @@ mod backlog;
 mod commit;
 mod error;
 pub mod host_forward;
+mod kernel_sets;
 mod model;
 mod netlink;
 pub mod query;
@@ -18,6 +19,7 @@ mod writer;
 pub use backlog::UPDATE_TIMEOUT;
 pub use commit::LiveSets;
 pub use error::NftError;
+pub use kernel_sets::KernelSets;
 pub use model::{
     Chain, Direction, Element, Elements, Expr, Family, Field, Hook, Key, ListSet, Name,
     RefCountedSet, Rule, Set, SourcePort, TABLE, Table, UnsupportedName, Value, Verdict,

@@ -12,6 +12,7 @@ use tracing::info;
 use crate::backlog::Backlog;
 use crate::commit::{Committer, LiveSets, Written};
 use crate::error::NftError;
+use crate::kernel_sets::KernelSets;
 use crate::model::Table;
 use crate::netlink::monitor::{RulesetMonitor, TableChange};
 use crate::netlink::socket::NftSocket;
@@ -52,6 +53,7 @@ struct PendingWrite {
 pub struct TableWriter {
     committer: Result<Committer, NftError>,
     monitor: Result<RulesetMonitor, NftError>,
+    sets: KernelSets,
     desired: Table,
     /// Whether all unwritten changes came from [`amend`](Self::amend).
     amended: bool,
@@ -86,6 +88,7 @@ impl TableWriter {
         // The receiver is gone if the agent has shut down.
         let done = move |result| drop(done.send(result));
         Self {
+            sets: KernelSets(socket.clone()),
             monitor: port.and_then(|port| Ok(RulesetMonitor::subscribe(port)?)),
             committer: socket.and_then(|socket| Ok(Committer::spawn(socket, live, done)?)),
             desired: Table::default(),
@@ -100,6 +103,11 @@ impl TableWriter {
             last_rewrite: None,
             results,
         }
+    }
+
+    /// Returns access to the elements of the kernel's sets.
+    pub fn kernel_sets(&self) -> KernelSets {
+        self.sets.clone()
     }
 
     /// Waits for the next event, which the caller passes to [`handle_event`](Self::handle_event).

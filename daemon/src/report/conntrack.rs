@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use super::ReportView;
 use super::problem::NodeProblem;
 use crate::process::procfs::sum_column;
 
@@ -39,15 +40,24 @@ impl ConntrackUsage {
     }
 }
 
-/// Returns a problem if the conntrack table is full. This problem does not mark the node as not
-/// ready, because moving the node's load to other nodes would fill their conntrack tables too.
-pub(super) fn problem() -> Option<NodeProblem> {
-    let usage = ConntrackUsage::read().filter(|it| it.is_full())?;
-    let text = format!(
-        "the conntrack table is full ({} of {} entries): the kernel drops new connections",
-        usage.count, usage.max
-    );
-    Some(NodeProblem::minor("kernel", text, Some(usage.fix())).with_key("conntrack".to_owned()))
+/// Returns a problem for each pod IP whose new flows the conntrack quota drops.
+pub(super) fn quota_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let denied = view.agent.slow_path.iter().flat_map(|it| &it.over_quota);
+    let problems = denied.map(|address| {
+        let local = (view.agent.ports.iter()).find(|it| it.addresses.contains(address));
+        let pod = local.map_or("on another node", |it| &it.name);
+        let text = format!(
+            "the conntrack table is nearly full, and the pod {pod} ({address}) is above its share: \
+             its new connections are dropped"
+        );
+        NodeProblem::minor(
+            "kernel",
+            text,
+            ConntrackUsage::read().map(ConntrackUsage::fix),
+        )
+        .with_key(format!("conntrack-quota {address}"))
+    });
+    problems.collect()
 }
 
 /// The name and description of the drop reason for conntrack failures.
@@ -60,7 +70,7 @@ pub(super) const CONNTRACK: (&str, &str) = (
 /// The name and description of the drop reason for a pod with too many connections.
 pub(super) const QUOTA: (&str, &str) = (
     "conntrack-quota",
-    "A pod opened a connection while it already used three eighths of the conntrack table. \
+    "The conntrack table was nearly full of established flows, and the pod was above its share. \
      Raising nf_conntrack_max raises this quota.",
 );
 

@@ -1,71 +1,297 @@
 //! The nftables rules that keep one pod from filling the conntrack table.
 //!
-//! `ct count` walks its list of connections for each new one. A pod's connections are therefore
-//! spread over many short lists, each with its share of the quota.
+//! A full table evicts the entries that are not assured, and its garbage collector those of closed
+//! TCP connections. All other entries are *pinned*. A new flow is dropped only if the table is
+//! nearly full of pinned entries, and its pod holds more than its share of them.
 //!
-//! That makes the quota approximate: the first drops occur at about 85 % of it.
+//! `ct count` cannot count those entries: newer kernels add no assured entry to its lists. The rules
+//! sample them by `ct id` instead, which a pod cannot predict. A sample is a set element that
+//! follows its entry's timeout, so it needs no agent and survives a rewrite of the table.
+//!
+//! - **The total.** The capacity of [`SAMPLES`] is the limit. A failed insertion sets [`FULL`]. Until
+//!   then, a new flow costs one lookup in that empty set.
+//! - **The share.** A rarer sample occupies one of its pod's [`SLOTS`], which form groups. The pod is
+//!   above its share if no group is empty. That takes about a tenth of the table.
+//! - **Open flows.** Conntrack assures a UDP flow before a rule can see its entry, so a pod could pin
+//!   flows that it has opened earlier, or on the fast path. Once those fill [`OVERFLOW`], the pod's
+//!   datagrams are dropped before conntrack.
+//!
+//! The agent removes the samples of entries that are deleted (`fallback/quota_samples.rs`).
 
 use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
 
-use viaduct_nftables::Field::{CtStatus, Random, Saddr};
-use viaduct_nftables::{Chain, Family, Hook, Rule, Set, Table, Value, priority};
+use viaduct_nftables::Direction::Original;
+use viaduct_nftables::Field::{Constant, CtId, CtSaddr, CtStatus, IpFamily, L4Proto, Mark, Saddr};
+use viaduct_nftables::{Chain, Expr, Family, Field, Hook, Rule, Set, Table, Value, priority};
 
 use super::node_sets::NodeSets;
-use super::of_family;
+use super::{notrack, of_family};
 use crate::options::NetworkOptions;
 
-/// The chain that drops and counts the connections above the quota.
+/// The chain that drops and counts the packets above the quota.
 pub(crate) const CHAIN: &str = "conntrack_quota";
-/// The number of lists per pod address.
-const LISTS: u32 = 256;
+const ADMIT: &str = "quota_admit";
+const CHECK_SHARE: &str = "quota_check_share";
+const PROBE: &str = "quota_probe";
+const RECORD: &str = "quota_record";
+const RECORD_SLOT: &str = "quota_record_slot";
+const SET_TIMEOUT: &str = "quota_set_timeout";
 
-/// Adds a set to `table`, and returns a rule that matches if a source has used up its quota in a
-/// conntrack table of `table_size` entries.
-fn over_quota(table: &mut Table, family: Family, table_size: u32) -> Rule {
-    // Three eighths per address, so that a dual-stack pod leaves a quarter of the table. The fast
-    // path may use half of that quarter (`router/src/bpf/udp_flows.rs`).
-    let per_list = (table_size / 8 * 3 / LISTS).max(1);
-    // An element keeps the limit that it was created with, so a new limit needs a new set.
-    let name = format!("connections{}_{per_list}", family.suffix());
-    let key = [Saddr(family), Random(LISTS)];
-    table.add_set(
-        &*name,
-        Set::new(key).counting_connections(table_size, per_list),
-    );
-    Rule::new().has_more_connections(name, key, per_list)
+/// The set of the IDs of the sampled entries.
+pub(crate) const SAMPLES: &str = "quota_samples";
+/// The set of the IDs of the sampled UDP entries that found no room in [`SAMPLES`].
+pub(crate) const OVERFLOW: &str = "quota_overflow";
+/// The set of the IDs of the entries that occupy a slot.
+pub(crate) const SLOT_OWNERS: &str = "quota_slot_owners";
+/// The sets, one per family, of the occupied slots: a pod's IP and a [`slot`].
+pub(crate) const SLOTS: &str = "quota_slots";
+/// The sets, one per family, of the IPs that have lately lost a packet to the quota.
+pub(crate) const DENIED: &str = "quota_denied";
+/// The sets, one per family, of the IPs whose datagrams are dropped before conntrack.
+pub(crate) const BLOCKED: &str = "quota_blocked";
+/// The set that has an element while the table is nearly full of pinned entries.
+pub(crate) const FULL: &str = "quota_full";
+/// The set that has an element while new flows test whether [`SAMPLES`] has room again.
+const PROBING: &str = "quota_probing";
+
+/// The highest number of samples in a full table. The total's standard error is at most 1 %.
+const MAX_SAMPLES: u32 = 16_384;
+/// The number of samples for each one that gets a slot.
+const SAMPLES_PER_SLOT: u32 = 64;
+/// The number of a pod's groups of slots, and of the slots in each group.
+const GROUPS: u8 = 8;
+/// The room in [`SAMPLES`] that clears [`FULL`]. Each episode loses a sample, so it must be well
+/// above 1.
+const PROBES: u32 = 32;
+
+/// Conntrack's usual timeouts, in seconds. A sample's timeout is rounded up to one of them, or to
+/// [`LONGEST`].
+const TIMEOUTS: [u64; 5] = [30, 120, 300, 3600, 86_400];
+/// The default timeout of an established connection. Each sample starts with it, because the kernel
+/// cannot restore an element that outlives its first timeout.
+const LONGEST: Duration = seconds(432_000);
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
 }
 
-/// Returns a table for probing whether the kernel supports `ct count` (`CONFIG_NFT_CONNLIMIT`).
-pub(crate) fn probe() -> Table {
-    let mut table = Table::default();
-    let rule = over_quota(&mut table, Family::V4, 1);
-    table.add_chain(CHAIN, Chain::new([rule]));
-    table
+/// Returns the name of a family's set or chain.
+pub(crate) fn named(name: &str, family: Family) -> String {
+    format!("{name}{}", family.suffix())
 }
 
-/// Adds the quota for local and remote pods. Nodes are exempt, because they SNAT many clients to
-/// their own overlay addresses.
+/// Returns the number of entries per sample and per slot owner. An entry is chosen if its big-endian
+/// ID is a multiple of the number.
+pub(crate) fn sampling_intervals(table_size: u32) -> [u32; 2] {
+    let interval = table_size.div_ceil(MAX_SAMPLES).next_power_of_two();
+    [interval, interval * SAMPLES_PER_SLOT]
+}
+
+/// Returns the slot of the entry with this ID.
+pub(crate) const fn slot(id: [u8; 4]) -> [u8; 4] {
+    [id[0] % (GROUPS * GROUPS), 0, 0, 0]
+}
+
+/// Adds the quota for local and remote pods. Call this after [`notrack::fill`].
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets, table_size: u32) {
-    let mut rules = Vec::new();
-    for family in network.own_addresses().map(Family::of) {
-        let exempt = format!("node_overlay_ip{}", family.suffix());
-        table.add_set(&*exempt, nodes.overlay_addresses(family));
-        // A gateway address differs from its node's overlay address only in the last bit.
-        let source = match (network.snat_to_gateway, family) {
-            (false, _) => Saddr(family).into(),
-            (true, Family::V4) => Saddr(family).masked(IpAddr::from((!1_u32).to_be_bytes())),
-            (true, Family::V6) => Saddr(family).masked(IpAddr::from((!1_u128).to_be_bytes())),
-        };
-        // Only a connection's first packet has an unconfirmed entry.
-        let first_packet = Rule::new()
-            .is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED)
-            .is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family))
-            .not_in_set(source, exempt);
-        let rule = first_packet.then(&over_quota(table, family, table_size));
-        rules.push(rule.counter().drop());
+    let [interval, slot_interval] = sampling_intervals(table_size);
+    let families: Vec<_> = network.own_addresses().map(Family::of).collect();
+    add_sets(table, &families, table_size / interval);
+    let (mut to_slots, mut deny) = (Vec::new(), Vec::new());
+    for own in network.own_addresses() {
+        let family = Family::of(own);
+        let from_pod = opened_by_pod(table, network, nodes, own);
+        to_slots.push((is_sampled(slot_interval).then(&from_pod)).jump(named(RECORD_SLOT, family)));
+        table.add_chain(named(RECORD_SLOT, family), record_slot(family));
+        deny.push(Rule::new().update_set(named(DENIED, family), Saddr(family), None, seconds(30)));
+        let blocked = Rule::new()
+            .is(L4Proto, Value::UDP)
+            .in_set(Saddr(family), named(BLOCKED, family));
+        table.prepend_rule(notrack::RECEIVED, blocked.goto(CHAIN));
     }
-    table.add_chain(
-        CHAIN,
-        Chain::filter(Hook::Prerouting, priority::MANGLE + 1, rules),
-    );
+    deny.push(Rule::new().counter().drop());
+    table.add_chain(CHAIN, Chain::new(deny));
+    table.add_chain(RECORD, record(to_slots, &families));
+    table.add_chain(SET_TIMEOUT, Chain::new(follow_timeout(update_sample)));
+    table.add_chain(CHECK_SHARE, check_share(&families));
+    table.add_chain(PROBE, probe());
+    table.add_chain(ADMIT, admit(&families));
+
+    let assured = Rule::new().has_flag(CtStatus, Value::ASSURED);
+    let sample = assured.then(&is_sampled(interval)).goto(RECORD);
+    // Only a flow's first packet has an unconfirmed entry.
+    let first_packet = Rule::new()
+        .is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED)
+        .in_set(flag(), FULL)
+        .goto(ADMIT);
+    for (name, hook, rules) in [
+        (
+            "quota_in",
+            Hook::Prerouting,
+            vec![sample.clone(), first_packet],
+        ),
+        ("quota_out", Hook::Output, vec![sample]),
+    ] {
+        table.add_chain(name, Chain::filter(hook, priority::MANGLE + 1, rules));
+    }
+}
+
+/// Adds the dynamic sets. A table that is full of pinned entries would have `samples` samples.
+fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
+    let (limit, overflow) = (samples * 9 / 10, samples / 20);
+    for (name, size) in [
+        (SAMPLES, limit),
+        (OVERFLOW, overflow),
+        (SLOT_OWNERS, samples),
+    ] {
+        table.add_set(name, Set::new([Field::INDEX]).dynamic(size));
+    }
+    for name in [FULL, PROBING] {
+        // A removed element takes up room until the set's next garbage collection.
+        table.add_set(name, Set::new([Mark]).dynamic(samples));
+    }
+    for &family in families {
+        let slots = Set::new([Saddr(family), Field::INDEX]);
+        table.add_set(named(SLOTS, family), slots.dynamic(samples));
+        for name in [DENIED, BLOCKED] {
+            table.add_set(
+                named(name, family),
+                Set::new([Saddr(family)]).dynamic(samples),
+            );
+        }
+    }
+}
+
+/// Matches the flows of pods, in the family of this node's overlay address `own`. Nodes are exempt,
+/// because they SNAT many clients to their overlay addresses.
+fn opened_by_pod(
+    table: &mut Table,
+    network: &NetworkOptions,
+    nodes: &NodeSets,
+    own: IpAddr,
+) -> Rule {
+    let family = Family::of(own);
+    let (client, exempt) = (CtSaddr(Original, family), named("node_overlay_ip", family));
+    table.add_set(&*exempt, nodes.overlay_addresses(family));
+    // A gateway address differs from its node's overlay address only in the last bit.
+    let node = match (network.snat_to_gateway, family) {
+        (false, _) => client.into(),
+        (true, Family::V4) => client.masked(IpAddr::from((!1_u32).to_be_bytes())),
+        (true, Family::V6) => client.masked(IpAddr::from((!1_u128).to_be_bytes())),
+    };
+    Rule::new()
+        .is_any_of(client, of_family(&network.cluster_prefixes, family))
+        .is_not(client, own)
+        .not_in_set(node, exempt)
+}
+
+/// Returns the chain for the packets of sampled entries. It starts with `rules`.
+fn record(mut rules: Vec<Rule>, families: &[Family]) -> Chain {
+    rules.extend([
+        is_closed().delete_from_set(SAMPLES, CtId, None).accept(),
+        update_sample(LONGEST).goto(SET_TIMEOUT),
+        Rule::new()
+            .update_set(FULL, flag(), None, LONGEST)
+            .update_set(PROBING, flag(), None, LONGEST),
+        Rule::new().is_not(L4Proto, Value::UDP).accept(),
+        (Rule::new().update_set(OVERFLOW, CtId, None, seconds(120))).accept(),
+        Rule::new().jump(CHECK_SHARE),
+    ]);
+    rules.extend(families.iter().map(|&it| {
+        Rule::new().update_set(named(BLOCKED, it), CtSaddr(Original, it), None, seconds(10))
+    }));
+    Chain::new(rules)
+}
+
+/// Returns the chain that gives a free slot to an entry. Only that entry can release the slot, or a
+/// pod's short connections would hide its long ones.
+fn record_slot(family: Family) -> Chain {
+    let slots = &*named(SLOTS, family);
+    let key = || Expr::from(CtSaddr(Original, family)).concat(CtId.masked(slot([u8::MAX; 4])));
+    let update = |timeout| {
+        Rule::new()
+            .update_set(slots, key(), None, timeout)
+            .update_set(SLOT_OWNERS, CtId, None, timeout)
+    };
+    let rules = [
+        Rule::new()
+            .in_set(key(), slots)
+            .not_in_set(CtId, SLOT_OWNERS)
+            .return_to_caller(),
+        is_closed()
+            .delete_from_set(slots, key(), None)
+            .delete_from_set(SLOT_OWNERS, CtId, None)
+            .return_to_caller(),
+        update(LONGEST),
+    ];
+    Chain::new(rules.into_iter().chain(follow_timeout(update)))
+}
+
+/// Returns the chain that accepts a packet unless its flow's client is a pod above its share.
+fn check_share(families: &[Family]) -> Chain {
+    let is_empty = |family, group| {
+        (0..GROUPS).fold(Rule::new(), |rule, index| {
+            let number = Constant(u32::from_ne_bytes(slot([group * GROUPS + index; 4])));
+            rule.not_in_set([CtSaddr(Original, family), number], named(SLOTS, family))
+        })
+    };
+    let groups = (families.iter()).flat_map(|&it| (0..GROUPS).map(move |group| (it, group)));
+    Chain::new(groups.map(|(family, group)| is_empty(family, group).accept()))
+}
+
+/// Returns the chain for new flows while [`FULL`] is set.
+fn admit(families: &[Family]) -> Chain {
+    let is_probing = Rule::new().in_set(flag(), PROBING);
+    let mut rules = vec![
+        is_probing.then(&has_room(0..PROBES / 2)).jump(PROBE),
+        Rule::new().jump(CHECK_SHARE),
+    ];
+    rules.extend((families.iter()).map(|&it| Rule::new().is(IpFamily, it).goto(CHAIN)));
+    Chain::new(rules)
+}
+
+/// Returns the chain with the second half of the probes, because a rule is limited to 4 KiB.
+fn probe() -> Chain {
+    // The flag stays until the kernel has collected the probes.
+    Chain::new([has_room(PROBES / 2..PROBES)
+        .delete_from_set(PROBING, flag(), None)
+        .update_set(FULL, flag(), None, seconds(3))])
+}
+
+/// Adds short-lived elements to [`SAMPLES`], and matches if all fit.
+fn has_room(probes: Range<u32>) -> Rule {
+    probes.fold(Rule::new(), |rule, probe| {
+        rule.update_set(SAMPLES, Constant(probe), None, seconds(1))
+    })
+}
+
+/// Returns the rules that apply `update` with the entry's timeout, if that is below [`LONGEST`].
+fn follow_timeout(update: impl Fn(Duration) -> Rule) -> [Rule; TIMEOUTS.len()] {
+    TIMEOUTS.map(|timeout| {
+        let fits = Rule::new().expires_within(seconds(timeout + 1));
+        fits.then(&update(seconds(timeout))).return_to_caller()
+    })
+}
+
+/// Adds or refreshes a sample, and matches if there was room.
+fn update_sample(timeout: Duration) -> Rule {
+    Rule::new().update_set(SAMPLES, CtId, None, timeout)
+}
+
+fn is_sampled(interval: u32) -> Rule {
+    Rule::new().is(CtId.masked((interval - 1).to_be_bytes()), [0_u8; 4])
+}
+
+/// Matches a closing TCP connection by its timeout, because conntrack may ignore a FIN or an RST.
+fn is_closed() -> Rule {
+    Rule::new()
+        .is(L4Proto, Value::TCP)
+        .expires_within(seconds(121))
+}
+
+/// Returns the only key of [`FULL`] and [`PROBING`].
+fn flag() -> Expr {
+    Mark.masked(0_u32)
 }

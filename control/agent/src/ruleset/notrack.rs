@@ -15,6 +15,8 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 use super::{antispoof, of_family};
 use crate::options::NetworkOptions;
 
+/// The base chain that sees received packets before conntrack.
+pub(super) const RECEIVED: &str = "untracked";
 const BETWEEN_PODS: &str = "between_pods";
 const FLOW_MARKS: &str = "flow_marks";
 
@@ -22,7 +24,7 @@ const FLOW_MARKS: &str = "flow_marks";
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bool) {
     table.add_chain(BETWEEN_PODS, between_pods(has_policies));
     table.add_chain(FLOW_MARKS, flow_marks(network));
-    table.add_chain("untracked", received(network));
+    table.add_chain(RECEIVED, received(network));
     let sent_vxlan = Rule::new().is(UdpDport, network.udp_port).notrack();
     table.add_chain(
         "untracked_out",

@@ -42,6 +42,12 @@ pub(crate) fn current() -> Option<u32> {
     size.filter(|size| *size > 0)
 }
 
+/// Returns the number of conntrack entries, or `None` if conntrack is not loaded.
+pub(crate) fn used() -> Option<u32> {
+    let count = sysctl::read("netfilter/nf_conntrack_count").ok()?;
+    count.trim().parse().ok()
+}
+
 fn minimums_for(cpus: usize) -> [(&'static str, usize); 2] {
     let entries = (cpus * ENTRIES_PER_CPU).clamp(MIN_ENTRIES, MAX_ENTRIES);
     [

@@ -108,8 +108,7 @@ fn rewrite(socket: &NftSocket, desired: &Table) -> Result<(), NftError> {
     let mut batch = Batch::new(TABLE, &rewrite)?;
     let own_size = batch.as_bytes().len();
     for (name, set) in &desired.sets {
-        // The kernel cannot restore a list of connections.
-        if let Some(size) = set.dynamic_size.filter(|_| set.connection_limit.is_none())
+        if let Some(size) = set.dynamic_size
             && let Err(error) = carry_over(socket, name, set, size, &mut batch)
         {
             warn!(%error, set = %name, "cannot keep the elements of a dynamic nftables set");

@@ -116,6 +116,8 @@ pub enum Field {
     CtDirection,
     /// `ct mark`: the mark of the conntrack entry. Can be set.
     CtMark,
+    /// `ct id`: a hash of the conntrack entry under a secret key, as four bytes.
+    CtId,
     /// `ct DIRECTION ip saddr`: the source IP of a conntrack tuple.
     CtSaddr(Direction, Family),
     /// `ct DIRECTION ip daddr`: the destination IP of a conntrack tuple.
@@ -179,6 +181,7 @@ impl Field {
                 Family::V6 => DataType::Ipv6Address,
             },
             Self::NextHeader | Self::L4Proto => DataType::Protocol,
+            Self::CtId => DataType::Integer(4),
             Self::HopLimit => DataType::Integer(1),
             Self::Sport | Self::Dport | Self::UdpDport | Self::CtSport(_) | Self::CtDport(_) => {
                 DataType::Port

@@ -60,11 +60,7 @@ pub(crate) enum Statement {
         set: Name,
         negated: bool,
     },
-    MoreConnections {
-        set: Name,
-        key: Box<Expr>,
-        limit: u32,
-    },
+    ExpiresWithin(Duration),
     VerdictMap(Expr, Name),
     Verdict(Verdict),
     Counter,
@@ -212,16 +208,9 @@ impl Rule {
         self.push(Statement::InSet { key, set, negated })
     }
 
-    /// Counts the packet's connection under `key`, and matches if more than `limit` connections of
-    /// that key are open (`ct count`). See [`Set::counting_connections`](super::Set).
-    pub fn has_more_connections(
-        self,
-        set: impl Into<Name>,
-        key: impl Into<Expr>,
-        limit: u32,
-    ) -> Self {
-        let (set, key) = (set.into(), Box::new(key.into()));
-        self.push(Statement::MoreConnections { set, key, limit })
+    /// Matches if the packet's conntrack entry expires in less than `time`, in whole seconds.
+    pub fn expires_within(self, time: Duration) -> Self {
+        self.push(Statement::ExpiresWithin(time))
     }
 
     /// Applies the verdict that the named map holds for `key`, if any (`vmap`).

@@ -28,8 +28,6 @@ pub struct Set {
     pub(crate) has_intervals: bool,
     /// The capacity of a set that rules fill. `None` for any other set.
     pub(crate) dynamic_size: Option<u32>,
-    /// The limit per element, if the dynamic elements count connections instead of expiring.
-    pub(crate) connection_limit: Option<u32>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) elements: Elements,
     /// The numbers of the lists of a [`ListSet`](super::ListSet). Empty for any other set.
@@ -52,7 +50,6 @@ impl Set {
             data: SetData::None,
             has_intervals: false,
             dynamic_size: None,
-            connection_limit: None,
             timeout: None,
             elements: Elements::new(),
             lists: OrdSet::new(),
@@ -88,17 +85,6 @@ impl Set {
         self
     }
 
-    /// Lets [`Rule::has_more_connections`](super::Rule::has_more_connections) add up to `size`
-    /// elements. The kernel removes an element when its last connection ends.
-    ///
-    /// The declaration repeats the rule's `limit`, which keeps conntrack enabled while `nft -f`
-    /// restores a saved set. Without it, the kernel enables conntrack and walks its table for each
-    /// element. That takes minutes, and blocks the removal of all network namespaces.
-    pub fn counting_connections(mut self, size: u32, limit: u32) -> Self {
-        self.connection_limit = Some(limit);
-        self.dynamic(size)
-    }
-
     /// Sets the time after which the elements of a dynamic set expire by default.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -123,7 +109,6 @@ impl Set {
         (&self.key, &self.data, self.has_intervals)
             == (&other.key, &other.data, other.has_intervals)
             && (self.dynamic_size, self.timeout) == (other.dynamic_size, other.timeout)
-            && self.connection_limit == other.connection_limit
     }
 }
 

@@ -137,6 +137,7 @@ impl Display for Field {
             Self::CtState => "ct state",
             Self::CtStatus => "ct status",
             Self::CtDirection => "ct direction",
+            Self::CtId => "ct id",
             Self::CtMark => "ct mark",
             Self::SaddrType => "fib saddr type",
             Self::DaddrType => "fib daddr type",
@@ -214,9 +215,7 @@ impl Display for Statement {
                 write!(f, "{field} {}{{ {values} }}", not(negated))
             }
             Self::InSet { key, set, negated } => write!(f, "{key} {}@{set}", not(negated)),
-            Self::MoreConnections { set, key, limit } => {
-                write!(f, "add @{set} {{ {key} ct count over {limit} }}")
-            }
+            Self::ExpiresWithin(time) => write!(f, "ct expiration < {}s", time.as_secs()),
             Self::VerdictMap(key, map) => write!(f, "{key} vmap @{map}"),
             Self::Verdict(verdict) => verdict.fmt(f),
             Self::Counter => f.write_str("counter"),
@@ -288,11 +287,7 @@ impl Set {
             text += "; flags interval";
         }
         if let Some(size) = self.dynamic_size {
-            let _ = write!(text, "; size {size}; flags dynamic");
-            let _ = match self.connection_limit {
-                Some(limit) => write!(text, "; ct count over {limit}"),
-                None => write!(text, ",timeout"),
-            };
+            let _ = write!(text, "; size {size}; flags dynamic,timeout");
         }
         if let Some(timeout) = self.timeout {
             let _ = write!(text, "; timeout {}s", timeout.as_secs());

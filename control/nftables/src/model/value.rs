@@ -115,6 +115,8 @@ symbols! {
     RELATED = CtState(4) "related";
     NEW = CtState(8) "new";
     UNTRACKED = CtState(64) "untracked";
+    EXPECTED = CtStatus(1) "expected";
+    ASSURED = CtStatus(4) "assured";
     CONFIRMED = CtStatus(8) "confirmed";
     SNAT = CtStatus(16) "snat";
     DNAT = CtStatus(32) "dnat";
@@ -258,6 +260,12 @@ impl From<Vni> for Value {
 impl From<Protocol> for Value {
     fn from(protocol: Protocol) -> Self {
         Self::number(DataType::Protocol, protocol.number())
+    }
+}
+
+impl From<[u8; 4]> for Value {
+    fn from(bytes: [u8; 4]) -> Self {
+        Self::new(DataType::Integer(4), &bytes)
     }
 }
 

@@ -238,6 +238,13 @@ impl<'a> Batch<'a> {
         self.element_messages(MessageType::NewElements, subject, set, None, elements);
     }
 
+    /// Deletes elements by their keys, as they were read from the kernel.
+    pub(crate) fn delete_keys(&mut self, set: &'a str, keys: &[Vec<u8>]) {
+        let elements: Vec<_> = keys.iter().map(|it| WireElement::with_key(it)).collect();
+        let subject = Subject::Set(set);
+        self.element_messages(MessageType::DeleteElements, subject, set, None, &elements);
+    }
+
     fn element_messages(
         &mut self,
         kind: MessageType,

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::message::{Encoder, LIST_ITEM, user_data};
+use super::message::{Attributes, Encoder, LIST_ITEM, user_data};
 use crate::model::{
     DataType, Element, ElementData, Family, Field, Set, SetData, big_endian, size_of_fields,
 };
@@ -19,7 +19,7 @@ const SET_DESCRIPTION: u16 = 9;
 const SET_ID: u16 = 10;
 const SET_TIMEOUT: u16 = 11;
 const SET_USERDATA: u16 = 13;
-const SET_EXPRESSION: u16 = 17;
+const SET_COUNT: u16 = 20;
 const DESCRIPTION_CAPACITY: u16 = 1;
 const DESCRIPTION_FIELDS: u16 = 2;
 const FIELD_SIZE: u16 = 1;
@@ -52,6 +52,14 @@ pub(super) fn anonymous_name(set: &Set) -> &'static str {
     }
 }
 
+/// Parses the name and capacity of a set that rules fill, and its number of elements if the kernel
+/// reports that.
+pub(crate) fn parse_dynamic(set: Attributes<'_>) -> Option<(String, u32, Option<u32>)> {
+    set.u32(SET_FLAGS).filter(|it| it & EVAL != 0)?;
+    let capacity = set.nested(SET_DESCRIPTION)?.u32(DESCRIPTION_CAPACITY)?;
+    Some((set.string(SET_NAME)?, capacity, set.u32(SET_COUNT)))
+}
+
 /// Appends the attributes that declare `set`.
 pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool) {
     let has_field_ranges = set.has_intervals && set.key.len() > 1;
@@ -59,11 +67,7 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
         (anonymous, ANONYMOUS_AND_CONSTANT),
         (set.has_intervals, INTERVAL),
         (set.data != SetData::None, MAP),
-        (set.dynamic_size.is_some(), EVAL),
-        (
-            set.dynamic_size.is_some() && set.connection_limit.is_none(),
-            TIMEOUT,
-        ),
+        (set.dynamic_size.is_some(), EVAL | TIMEOUT),
         (has_field_ranges, CONCAT),
     ];
     let flags = flags.iter().filter(|it| it.0).map(|it| it.1).sum();
@@ -96,18 +100,7 @@ pub(super) fn declare(message: &mut Encoder, set: &Set, id: u32, anonymous: bool
             });
         }
     });
-    if let Some(limit) = set.connection_limit {
-        message.nested(SET_EXPRESSION, |it| connlimit(it, limit));
-    }
     message.bytes(SET_USERDATA, &listing_hints(set));
-}
-
-/// Appends the expression `ct count over LIMIT`.
-pub(super) fn connlimit(message: &mut Encoder, limit: u32) {
-    let (kind, data, count, flags, over) = (1, 2, 1, 2, 1);
-    message.string(kind, "connlimit").nested(data, |it| {
-        it.u32(count, limit).u32(flags, over);
-    });
 }
 
 /// Returns the number by which `nft` identifies the type of a key or a value (`enum datatypes`,
@@ -224,6 +217,11 @@ impl<'a> WireElement<'a> {
             timeout: None,
             expiration: None,
         }
+    }
+
+    /// Returns an element that has only a key.
+    pub(super) fn with_key(key: &'a [u8]) -> Self {
+        Self::new(key.into(), ElementData::None)
     }
 
     /// Returns an element of a dynamic set that expires after `expiration`.

@@ -1,9 +1,11 @@
 //! The nftables chains that evaluate a packet that is not addressed to this host, either as its
 //! connection's request or as its reply.
 
-use viaduct_fib::{FIRST_CLIENT_PORT, KNOWN_BIT, RELATED_MARK, REPLY_BIT};
+use viaduct_fib::{CONNTRACK_MARK, FIRST_CLIENT_PORT, KNOWN_BIT, RELATED_MARK, REPLY_BIT};
 use viaduct_nftables::Direction::{Original, Reply};
-use viaduct_nftables::Field::{CtDirection, CtSaddr, CtState, L4Proto, Mark, Sport};
+use viaduct_nftables::Field::{
+    CtDirection, CtDport, CtSaddr, CtState, CtStatus, L4Proto, Mark, Sport,
+};
 use viaduct_nftables::{Chain, Family, Rule, Table, Value};
 
 use super::connection_state::{CHECK_STATE, has_no_entry, is_ambiguous, is_reversed, is_syn};
@@ -15,6 +17,7 @@ use super::variant::ChainVariant;
 pub(super) const IN_TRANSIT: &str = "policies_between";
 const FROM_CLIENT: &str = "policies_from_client";
 const FROM_SERVER: &str = "policies_from_server";
+const EXPECTED: &str = "policies_expected";
 const KNOWN: &str = "policies_known_flow";
 const TRY_REVERSED: &str = "policies_try_reversed";
 
@@ -23,6 +26,7 @@ pub(super) fn fill(table: &mut Table) {
     for (name, chain) in [
         (FROM_CLIENT, enforce(ChainVariant::Request)),
         (FROM_SERVER, enforce(ChainVariant::Reply)),
+        (EXPECTED, expected()),
         (KNOWN, known_flow()),
         (TRY_REVERSED, try_reversed()),
         (IN_TRANSIT, in_transit()),
@@ -69,6 +73,7 @@ fn in_transit() -> Chain {
         allow_icmp_errors(),
         Rule::new().jump(CHECK_STATE),
     ];
+    rules.extend(allow_expected());
     rules.extend(allow_pod_to_itself());
     rules.extend([
         // Conntrack may have seen only the SYN of an earlier connection from the other end.
@@ -100,6 +105,24 @@ pub(super) fn allow_icmp_errors() -> Rule {
         .is_any_of(L4Proto, [Value::ICMP, Value::ICMPV6])
         .has_flag(CtState, Value::RELATED)
         .return_to_caller()
+}
+
+/// Returns the rules that allow the flows that a conntrack helper has expected, such as FTP's data
+/// connections. A helper sees only control packets that the policies have allowed.
+pub(super) fn allow_expected() -> [Rule; 2] {
+    let expected = || Rule::new().has_flag(CtStatus, Value::EXPECTED);
+    [
+        expected().is_not(L4Proto, Value::UDP),
+        // `Rule::exempt_from_flowtables` expects the discard port as a side effect.
+        (expected().is(L4Proto, Value::UDP)).is_not(CtDport(Original), 9_u16),
+    ]
+    .map(|it| it.goto(EXPECTED))
+}
+
+/// Returns the chain that keeps such a flow in conntrack. The flow table would evaluate it as a
+/// connection of its own.
+fn expected() -> Chain {
+    Chain::new([has_flow_mark(0).set(Mark, CONNTRACK_MARK)])
 }
 
 pub(super) fn is_reply() -> Rule {

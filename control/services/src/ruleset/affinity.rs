@@ -12,8 +12,12 @@ const MAX_CLIENTS: u32 = 65_536;
 /// The bit that is set in every affinity mark, so that none is 0, which means unmarked.
 const MARK_BIT: u32 = 1 << 31;
 
-/// Returns the name of the [`client_map`] of an IP family.
-pub(super) fn client_map_name(family: Family) -> Name {
+/// The seed and the size in bits of the hash of a client's and a frontend's addresses.
+const HASH_SEED: u32 = 0x7664_7578;
+const HASH_BITS: u32 = 30;
+
+/// Returns the name of the map that holds the session affinity of an IP family's clients.
+pub fn client_map_name(family: Family) -> Name {
     format!("sticky{}", family.suffix()).into()
 }
 
@@ -30,10 +34,43 @@ pub(super) fn client_map() -> Set {
 pub(super) const fn client_key(family: Family) -> [Field; 3] {
     let addresses = AddressHash {
         family,
-        modulus: 1 << 30,
-        seed: 0x7664_7578,
+        modulus: 1 << HASH_BITS,
+        seed: HASH_SEED,
     };
     [addresses, L4Proto, Dport]
+}
+
+/// Returns the bytes with which a client's keys for a frontend address start in that map. They come
+/// from the kernel's `jhash`, which is Bob Jenkins' lookup3.
+pub fn client_hash(client: IpAddr, frontend: IpAddr) -> [u8; 4] {
+    let octets = |address| match address {
+        IpAddr::V4(it) => it.octets().to_vec(),
+        IpAddr::V6(it) => it.octets().to_vec(),
+    };
+    let bytes = [octets(client), octets(frontend)].concat();
+    let length = if client.is_ipv4() { 8 } else { 32 };
+    let mut state = [0xdead_beef_u32.wrapping_add(HASH_SEED + length); 3];
+    for block in bytes.chunks(12) {
+        for (sum, word) in state.iter_mut().zip(block.chunks(4)) {
+            *sum = sum.wrapping_add(word.try_into().map_or(0, u32::from_le_bytes));
+        }
+        // Only the last block is shorter.
+        if block.len() == 12 {
+            for bits in [4, 6, 8, 16, 19, 4] {
+                let [a, b, c] = state;
+                state = [
+                    b,
+                    c.wrapping_add(b),
+                    a.wrapping_sub(c) ^ c.rotate_left(bits),
+                ];
+            }
+        }
+    }
+    for bits in [14, 11, 25, 16, 4, 14, 24] {
+        let [a, b, c] = state;
+        state = [b, (c ^ b).wrapping_sub(b.rotate_left(bits)), a];
+    }
+    (state[1] >> (u32::BITS - HASH_BITS)).to_ne_bytes()
 }
 
 /// Assigns each backend a unique session affinity mark.

@@ -25,6 +25,7 @@ use viaduct_ir::{
 };
 use viaduct_nftables::{Element, Family, Key, RefCountedSet, Table, Verdict};
 
+pub use self::affinity::{client_hash, client_map_name};
 use self::backend_slots::{assign_slots, diff_lists};
 use self::counted_chains::RefCountedChains;
 use self::dispatch::REFUSE;

@@ -88,6 +88,7 @@ impl RuleEncoder {
             Field::CtDirection => return self.load_ct(1, None, to),
             Field::CtStatus => return self.load_ct(2, None, to),
             Field::CtMark => return self.load_ct(CT_MARK, None, to),
+            Field::CtId => return self.load_ct(23, None, to),
             Field::CtSport(tuple) => return self.load_ct(11, Some(tuple), to),
             Field::CtDport(tuple) => return self.load_ct(12, Some(tuple), to),
             Field::CtSaddr(tuple, ip) => {
@@ -138,6 +139,17 @@ impl RuleEncoder {
         let destination = 1;
         self.expression("ct", |it| {
             ct_attributes(it.size(destination, to.number()), ct_key, tuple)
+        });
+    }
+
+    /// Loads the milliseconds until the conntrack entry expires. They are converted to network byte
+    /// order, because the kernel compares bytes.
+    pub(super) fn load_expiration(&mut self, to: Register) {
+        self.load_ct(5, None, to);
+        let (source, destination, operation, length, size, hton) = (1, 2, 3, 4, 5, 1);
+        self.expression("byteorder", |it| {
+            it.size(source, to.number()).size(destination, to.number());
+            it.u32(operation, hton).u32(length, 4).u32(size, 4)
         });
     }
 

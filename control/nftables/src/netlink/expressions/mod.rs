@@ -105,9 +105,10 @@ impl RuleEncoder {
                 self.evaluate(key)?;
                 self.lookup(set, None, None, *negated);
             }
-            Statement::MoreConnections { set, key, limit } => {
-                self.evaluate(key)?;
-                self.count_connections(set, *limit);
+            Statement::ExpiresWithin(time) => {
+                let millis = u32::try_from(time.as_millis()).ok()?;
+                self.load_expiration(first);
+                self.compare_register(Operator::Below, &millis.to_be_bytes());
             }
             Statement::VerdictMap(key, map) => {
                 self.evaluate(key)?;
@@ -307,16 +308,6 @@ impl RuleEncoder {
             }
             it.string(name, set).size(source, Register::FIRST.number());
             it.u32(flags, negated.into())
-        });
-    }
-
-    /// Adds the key in the first register to `set`, with a `connlimit` expression.
-    fn count_connections(&mut self, set: &str, limit: u32) {
-        let (name, operation, key, expression, add) = (1, 3, 4, 7, 0);
-        self.expression("dynset", |it| {
-            it.string(name, set).size(key, Register::FIRST.number());
-            it.u32(operation, add)
-                .nested(expression, |it| super::sets::connlimit(it, limit))
         });
     }
 

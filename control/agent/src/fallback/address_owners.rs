@@ -1,0 +1,194 @@
+//! Ends a deleted pod's tracked flows, session affinity and conntrack quota, so that the next
+//! pod with its IP inherits none of them.
+//!
+//! A pod has ended when its interface is gone, or when another interface gets its IP. A pod that is
+//! only detached keeps its state. The nftables table records each IP's ifindex, so the next agent
+//! notices the pods that ended while none was running.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::task::JoinHandle;
+use tracing::warn;
+use viaduct_netlink::{LinkInfo, retain_conntrack_entries};
+use viaduct_nftables::Field::{Mark, Saddr};
+use viaduct_nftables::{Family, KernelSets, Key, NftError, Set, Table};
+use viaduct_services::ruleset::{ServiceRuleset, client_hash, client_map_name};
+
+use super::Fallback;
+use super::quota_samples::{self, PAUSE_FACTOR, leading_address};
+use crate::data_plane::TrackedFlows;
+use crate::options::PortOptions;
+
+/// The ifindex of a pod that has ended, until its state is deleted.
+const ENDED: u32 = 0;
+
+/// Returns the name of the set of IPs and ifindexes. Another layout needs another version.
+const fn set_name(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "address_owners_v1",
+        Family::V6 => "address_owners6_v1",
+    }
+}
+
+/// The interface that has, or last had, each pod IP of the default network.
+#[derive(Debug, Default)]
+pub(super) struct AddressOwners {
+    ifindexes: BTreeMap<IpAddr, u32>,
+    /// The running deletion, which returns the earliest time for the next one, and its IPs.
+    deletion: Option<(JoinHandle<Instant>, BTreeSet<IpAddr>)>,
+    paused_until: Option<Instant>,
+}
+
+impl AddressOwners {
+    /// Reads the previous agent's record. Call this before the table is written.
+    pub(super) async fn load(&mut self, sets: &KernelSets) {
+        for family in Family::ALL {
+            // The writer reports a kernel without nftables.
+            let keys = sets.keys(set_name(family)).await.unwrap_or_default();
+            self.ifindexes.extend(keys.iter().filter_map(|key| {
+                Some((
+                    leading_address(key, family)?,
+                    u32::from_ne_bytes(*key.last_chunk()?),
+                ))
+            }));
+        }
+    }
+
+    /// Adds the record to `table`.
+    pub(super) fn fill(&self, table: &mut Table) {
+        for family in Family::ALL {
+            table.add_set(set_name(family), Set::new([Saddr(family), Mark]));
+        }
+        for (&address, &index) in &self.ifindexes {
+            table.insert(
+                set_name(Family::of(address)),
+                Key::new(address).and(index).element(),
+            );
+        }
+    }
+
+    /// Records the current pods. If one reuses an IP that still has state, waits until that state is
+    /// deleted. Call this before the pods get their routes.
+    pub(super) async fn update(
+        &mut self,
+        pods: &[PortOptions],
+        links: &[LinkInfo],
+        state: PodState,
+    ) {
+        if self.record(pods, links) {
+            // The running deletion would hit the new pod's flows.
+            if let Some((task, _)) = self.deletion.take() {
+                task.abort();
+            }
+            state.delete(self.ended()).await;
+            self.ifindexes.retain(|_, index| *index != ENDED);
+            self.record(pods, links);
+        }
+    }
+
+    /// Adds new IPs, and marks those of ended pods. Returns whether a pod needs one of the latter.
+    fn record(&mut self, pods: &[PortOptions], links: &[LinkInfo]) -> bool {
+        let by_name: HashMap<_, _> = links.iter().map(|it| (&*it.name, it.index)).collect();
+        let existing: BTreeSet<_> = links.iter().map(|it| it.index).collect();
+        for index in self.ifindexes.values_mut() {
+            if !existing.contains(index) {
+                *index = ENDED;
+            }
+        }
+        let mut is_reused = false;
+        for pod in pods.iter().filter(|it| it.network == 0) {
+            let Some(&index) = by_name.get(&*pod.interface) else {
+                continue;
+            };
+            for &address in &pod.addresses {
+                let owner = self.ifindexes.entry(address).or_insert(index);
+                if *owner != index {
+                    (*owner, is_reused) = (ENDED, true);
+                }
+            }
+        }
+        is_reused
+    }
+
+    fn ended(&self) -> BTreeSet<IpAddr> {
+        let ended = self.ifindexes.iter().filter(|it| *it.1 == ENDED);
+        ended.map(|it| *it.0).collect()
+    }
+
+    /// Deletes the ended pods' state in the background, in batches. Call this periodically. Returns
+    /// whether the record has changed.
+    pub(super) async fn maintain(&mut self, state: PodState) -> bool {
+        if let Some((task, deleted)) = self.deletion.take_if(|it| it.0.is_finished()) {
+            self.paused_until = task.await.ok();
+            self.ifindexes
+                .retain(|address, _| !deleted.contains(address));
+            return true;
+        }
+        let (ended, began) = (self.ended(), Instant::now());
+        if !ended.is_empty() && self.deletion.is_none() && self.paused_until <= Some(began) {
+            let deleted = state.delete(ended.clone());
+            let task = tokio::spawn(async move {
+                deleted.await;
+                Instant::now() + began.elapsed() * PAUSE_FACTOR
+            });
+            self.deletion = Some((task, ended));
+        }
+        false
+    }
+}
+
+/// Access to the kernel's state that is keyed by pod IPs.
+pub(super) struct PodState {
+    sets: KernelSets,
+    services: Option<Arc<ServiceRuleset>>,
+    flows: Option<Arc<dyn TrackedFlows>>,
+}
+
+impl PodState {
+    pub(super) fn of(fallback: &Fallback) -> Self {
+        Self {
+            sets: fallback.firewall.table.kernel_sets(),
+            services: fallback.services.clone(),
+            flows: fallback.tracked_flows.clone(),
+        }
+    }
+
+    async fn delete(self, pods: BTreeSet<IpAddr>) {
+        let mut ids = BTreeSet::new();
+        let conntrack = retain_conntrack_entries(|entry| {
+            let is_stale = pods.contains(&entry.client) || pods.contains(&entry.server);
+            ids.extend(is_stale.then_some(entry.id));
+            !is_stale
+        })
+        .await;
+        let flows = self.flows.iter().try_for_each(|it| it.forget(&pods));
+        let quota = quota_samples::forget(&self.sets, &pods, &ids).await;
+        let sets = quota.and(self.delete_affinity(&pods).await);
+        if let Err(error) = conntrack.and(flows).and(sets.map_err(io::Error::other)) {
+            warn!(%error, ?pods, "cannot delete the flows of deleted pods; new pods may inherit them");
+        }
+    }
+
+    async fn delete_affinity(&self, pods: &BTreeSet<IpAddr>) -> Result<(), NftError> {
+        let Some(ruleset) = &self.services else {
+            return Ok(());
+        };
+        for family in Family::ALL {
+            let mut hashes = BTreeSet::new();
+            for (frontend, service) in &ruleset.services {
+                if service.affinity.is_some() && Family::of(frontend.address) == family {
+                    let clients = pods.iter().filter(|it| Family::of(**it) == family);
+                    hashes.extend(clients.map(|it| client_hash(*it, frontend.address)));
+                }
+            }
+            let is_stale =
+                |key: &[u8]| key.first_chunk::<4>().is_some_and(|it| hashes.contains(it));
+            self.sets.delete(&client_map_name(family), is_stale).await?;
+        }
+        Ok(())
+    }
+}

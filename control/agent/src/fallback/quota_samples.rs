@@ -1,0 +1,114 @@
+//! Reads which pods the [conntrack quota](crate::ruleset::conntrack_quota) denies, and removes the
+//! samples of deleted conntrack entries. The rules cannot see a deletion, such as `conntrack -F`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tracing::debug;
+use viaduct_netlink::retain_conntrack_entries;
+use viaduct_nftables::{Family, KernelSets, NftError};
+
+use crate::ruleset::conntrack_quota::{
+    BLOCKED, DENIED, FULL, OVERFLOW, SAMPLES, SLOT_OWNERS, SLOTS, named, sampling_intervals, slot,
+};
+use crate::sysctls::conntrack_size;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a dump of the conntrack table, as a multiple of the time that it took.
+pub(super) const PAUSE_FACTOR: u32 = 20;
+
+/// Starts a task that publishes the denied IPs. It ends when the receiver is dropped.
+pub(super) fn spawn(sets: KernelSets) -> watch::Receiver<BTreeSet<IpAddr>> {
+    let (sender, receiver) = watch::channel(BTreeSet::new());
+    tokio::spawn(async move {
+        let (mut prune_at, mut pruned_size) = (Instant::now(), None);
+        while !sender.is_closed() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if sets.keys(FULL).await.unwrap_or_default().is_empty() {
+                sender.send_replace(BTreeSet::new());
+                continue;
+            }
+            sender.send_replace(denied(&sets).await.unwrap_or_default());
+            // A flush or a resize ends the pause.
+            let (began, size) = (Instant::now(), conntrack_size::current());
+            let is_half_empty = conntrack_size::used() < size.map(|it| it / 2);
+            if began >= prune_at || pruned_size != Some((size, is_half_empty)) {
+                if let Err(error) = prune(&sets, size.unwrap_or(0)).await {
+                    debug!(%error, "cannot check the conntrack quota's samples; will retry");
+                }
+                prune_at = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+                pruned_size = Some((size, is_half_empty));
+            }
+        }
+    });
+    receiver
+}
+
+async fn denied(sets: &KernelSets) -> Result<BTreeSet<IpAddr>, NftError> {
+    let mut denied = BTreeSet::new();
+    for family in Family::ALL {
+        let keys = sets.keys(&named(DENIED, family)).await?;
+        denied.extend(keys.iter().filter_map(|it| leading_address(it, family)));
+    }
+    Ok(denied)
+}
+
+/// Returns the IP with which a set's key starts.
+pub(super) fn leading_address(key: &[u8], family: Family) -> Option<IpAddr> {
+    match family {
+        Family::V4 => key.first_chunk::<4>().copied().map(IpAddr::from),
+        Family::V6 => key.first_chunk::<16>().copied().map(IpAddr::from),
+    }
+}
+
+/// Removes the samples that have no conntrack entry, or that date from another table size.
+async fn prune(sets: &KernelSets, table_size: u32) -> io::Result<()> {
+    let [slots, slots6] = Family::ALL.map(|it| named(SLOTS, it));
+    let names = [SAMPLES, OVERFLOW, SLOT_OWNERS, &slots, &slots6];
+    // The sets are read first, so that a sample that is added meanwhile stays.
+    let mut stale = BTreeSet::new();
+    for name in names {
+        stale.extend(sets.keys(name).await.map_err(io::Error::other)?);
+    }
+    let [interval, slot_interval] = sampling_intervals(table_size);
+    retain_conntrack_entries(|entry| {
+        let id = u32::from_be_bytes(entry.id);
+        if id.is_multiple_of(interval) {
+            stale.remove(&entry.id[..]);
+        }
+        if id.is_multiple_of(slot_interval) {
+            stale.remove(&match entry.client {
+                IpAddr::V4(it) => [&it.octets()[..], &slot(entry.id)].concat(),
+                IpAddr::V6(it) => [&it.octets()[..], &slot(entry.id)].concat(),
+            });
+        }
+        true
+    })
+    .await?;
+    for name in names {
+        (sets.delete(name, |key| stale.contains(key)).await).map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Removes the elements of deleted pods, whose conntrack entries had these `ids`.
+pub(super) async fn forget(
+    sets: &KernelSets,
+    pods: &BTreeSet<IpAddr>,
+    ids: &BTreeSet<[u8; 4]>,
+) -> Result<(), NftError> {
+    for name in [SAMPLES, OVERFLOW, SLOT_OWNERS] {
+        sets.delete(name, |key| ids.contains(key)).await?;
+    }
+    for family in Family::ALL {
+        let is_stale =
+            |key: &[u8]| leading_address(key, family).is_some_and(|it| pods.contains(&it));
+        for name in [SLOTS, DENIED, BLOCKED] {
+            sets.delete(&named(name, family), is_stale).await?;
+        }
+    }
+    Ok(())
+}
