@@ -126,9 +126,10 @@ impl LbChain {
         };
         let (clients, client) = (|| client_map_name(family), client_key(family));
         let marked_backend = Expr::map(Expr::from(frontend).concat(Mark), by_mark);
+        let dnat = Rule::new().dnat(family, marked_backend);
         let remember_and_dnat = Rule::new()
             .update_set(clients(), client, Some(Mark), timeout)
-            .dnat(family, marked_backend);
+            .then(&dnat);
         let if_marked = || Rule::new().is_not(Mark, 0_u32);
         Chain::new([
             Rule::new().set(Mark, 0_u32),
@@ -137,6 +138,8 @@ impl LbChain {
             if_marked().delete_from_set(clients(), client, Some(Mark)),
             Rule::new().set(Mark, Expr::map(slot, marks_by_slot)),
             remember_and_dnat,
+            // A full map ends the previous rule before its DNAT.
+            dnat,
         ])
     }
 }
