@@ -98,6 +98,20 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples: [{labels: '{alertname="ViaductNoAddresses"}', value: 1}]
+  - name: ViaductTableFull
+    interval: 1m
+    input_series:
+      - {series: 'viaduct_table_full{instance="a", table="flow_table"}', values: '1+0x10'}
+      - {series: 'viaduct_table_full{instance="a", table="conntrack"}', values: '0+0x10'}
+      - {series: 'viaduct_table_top_client_entries{instance="a", table="flow_table", client="shop/web"}', values: '9+0x10'}
+    alert_rule_test:
+      - alertname: ViaductTableFull
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, table: flow_table}
+            exp_annotations:
+              summary: The table flow_table of a is full. shop/web has the most entries.
+              description: "`viaduct status` shows the effect and the fix."
   - name: ViaductBgpSessionDown
     interval: 1m
     input_series:

@@ -246,6 +246,8 @@ fn limits_and_unreachable_dns_are_reported() {
     connect(app, "203.0.113.1", ALLOWED);
     assert_eq!(metric(agent, "viaduct_domain_addresses"), 100);
     reports("Pod shop/veth-app: it has reached the limit of 100 addresses");
+    let full = "viaduct_table_full{table=domains/pod}";
+    assert_eq!(metric(agent, full), 1);
 
     let firewall = "add table inet host; \
         add chain inet host input { type filter hook input priority 0; }; \

@@ -9,7 +9,7 @@ use crate::common::Node;
 
 /// Labels whose values depend on the cluster or the traffic, and so are left out of the golden
 /// file. The values of all other labels are recorded.
-const FREE_LABELS: [&str; 11] = [
+const FREE_LABELS: [&str; 12] = [
     "code",
     "ingress",
     "namespace",
@@ -19,6 +19,7 @@ const FREE_LABELS: [&str; 11] = [
     "policies",
     "prefix",
     "rule",
+    "table",
     "version",
     "worker",
 ];

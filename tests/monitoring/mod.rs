@@ -6,4 +6,5 @@ mod metrics;
 mod prometheus;
 mod shares;
 mod status_page;
+mod tables;
 mod top;

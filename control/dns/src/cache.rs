@@ -38,6 +38,11 @@ pub struct CacheStats {
     pub entries: usize,
 }
 
+impl CacheStats {
+    /// The maximum of `entries`.
+    pub const CAPACITY: usize = MAX_ENTRIES;
+}
+
 #[derive(Default)]
 pub(crate) struct ResponseCache {
     entries: HashMap<UpstreamQuery, Entry>,

@@ -10,7 +10,7 @@ use crate::error::NftError;
 use crate::model::diff::{self, Change};
 use crate::model::{TABLE, Table, Verdict};
 use crate::netlink::message::{Attributes, INET, MessageType, TABLE_NAME};
-use crate::netlink::sets::{ELEMENT_DATA, ELEMENT_KEY, ELEMENT_LIST, ELEMENTS_SET};
+use crate::netlink::sets::{ELEMENT_DATA, ELEMENT_KEY, ELEMENT_LIST, ELEMENTS_SET, parse_dynamic};
 use crate::netlink::socket::NftSocket;
 use crate::netlink::{Batch, RULE_CHAIN, RULE_EXPRESSIONS, RULE_USERDATA, TABLE_USERDATA};
 
@@ -137,6 +137,57 @@ pub async fn counted_packets(chain: &'static str) -> Result<u64, NftError> {
         )
     });
     Ok(counts.await?.into_iter().sum())
+}
+
+/// The use and capacity of a set that rules fill.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetUsage {
+    /// The set's name.
+    pub name: String,
+    /// The number of elements.
+    pub entries: usize,
+    /// The maximum number of elements.
+    pub capacity: usize,
+}
+
+/// Returns the usage of the dynamic sets of Viaduct's table whose names are `wanted`.
+///
+/// # Errors
+///
+/// If the kernel cannot be queried.
+pub async fn dynamic_sets(wanted: fn(&str) -> bool) -> Result<Vec<SetUsage>, NftError> {
+    read(move |socket| {
+        let sets = socket.dump(
+            MessageType::GetSet,
+            INET,
+            |request| request.string(TABLE_NAME, TABLE),
+            |set, found| found.extend(parse_dynamic(set.attributes())),
+        )?;
+        let mut all = Vec::new();
+        for (name, capacity, count) in sets.into_iter().filter(|it| wanted(&it.0)) {
+            let entries = match count {
+                Some(count) => count as usize,
+                None => count_elements(socket, &name)?,
+            };
+            all.push(SetUsage {
+                name,
+                entries,
+                capacity: capacity as usize,
+            });
+        }
+        Ok(all)
+    })
+    .await
+}
+
+fn count_elements(socket: &NftSocket, set: &str) -> io::Result<usize> {
+    let counts = socket.dump(
+        MessageType::GetElements,
+        INET,
+        |request| request.string(TABLE_NAME, TABLE).string(ELEMENTS_SET, set),
+        |list, found| found.push(list.attributes().list(ELEMENT_LIST).count()),
+    );
+    Ok(counts?.into_iter().sum())
 }
 
 fn parse_rule(rule: Attributes<'_>) -> Option<InstalledRule> {

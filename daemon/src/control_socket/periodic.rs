@@ -2,13 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
 use super::handlers::ControlHandler;
 use crate::datapath::counter_history;
-use crate::report;
+use crate::report::{self, TableSample};
+
+/// The pause after a sample of the tables is this multiple of its duration, within these limits.
+const PAUSE_FACTOR: u32 = 200;
+const MIN_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 impl ControlHandler {
     /// Watches for problems in Kubernetes objects and for Services that lack a load-balancer IP,
@@ -28,6 +34,16 @@ impl ControlHandler {
             }
             logged_lacking = lacking;
             sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Samples the bounded tables that have no cheap counter.
+    pub(crate) async fn sample_tables(&self) -> Infallible {
+        loop {
+            let started = Instant::now();
+            let sample = TableSample::take(self.flows.clone(), &self.agent.get()).await;
+            self.table_sample.send_replace(Arc::new(sample));
+            sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
     }
 

@@ -1,5 +1,6 @@
 //! The counters and problems of policies with domain names.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use viaduct_config::DomainsConfig;
@@ -9,6 +10,7 @@ use viaduct_model::{ObjectRef, Problem};
 use viaduct_policy::domains::Limit;
 
 use super::store::{State, pod_name};
+use crate::report::TableUsage;
 
 pub(crate) struct DomainStatus {
     pub(crate) queries: ProxyCounts,
@@ -18,6 +20,7 @@ pub(crate) struct DomainStatus {
     pub(crate) problems: Vec<String>,
     /// The pods that cannot learn addresses, or lose them.
     pub(crate) pod_problems: Vec<Problem>,
+    pub(crate) tables: [TableUsage; 2],
 }
 
 impl DomainStatus {
@@ -41,8 +44,35 @@ impl DomainStatus {
             evictions: state.learned.evictions(),
             problems: problems.chain(state.journal.problem()).collect(),
             pod_problems: without_dns(plan).chain(at_limit(config, state)).collect(),
+            tables: tables(config, state),
         }
     }
+}
+
+/// Returns the usage of the fullest pod and of the fullest namespace.
+fn tables(config: &DomainsConfig, state: &State) -> [TableUsage; 2] {
+    let learned = &state.learned;
+    let mut namespaces = BTreeMap::<&str, usize>::new();
+    for (pod, size) in learned.sizes() {
+        *namespaces.entry(&*pod.namespace).or_default() += size;
+    }
+    let usage = |name: &str, limit, entries: Option<usize>, capacity| {
+        let evictions = learned.recent_evictions().filter(|it| it.1 == limit);
+        let losers: BTreeMap<_, _> = evictions.collect();
+        let sizes = learned.sizes().filter(|it| losers.contains_key(it.0));
+        let heaviest = sizes.max_by_key(|it| it.1);
+        TableUsage {
+            is_full: Some(heaviest.is_some()),
+            heaviest: heaviest.map(|(pod, size)| (pod.to_string(), size)),
+            ..TableUsage::new(name, entries.unwrap_or(0), capacity)
+        }
+    };
+    let pod = learned.sizes().map(|it| it.1).max();
+    let (namespace, limit) = (namespaces.into_values().max(), config.max_per_namespace);
+    [
+        usage("domains/pod", Limit::Pod, pod, config.max_per_pod),
+        usage("domains/namespace", Limit::Namespace, namespace, limit),
+    ]
 }
 
 fn without_dns(plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {

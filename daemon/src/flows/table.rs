@@ -19,7 +19,7 @@ use crate::ipcache::IpCache;
 /// How long a flow is kept after its last packet.
 const IDLE_TIMEOUT_NS: u64 = 300_000_000_000;
 /// The number of flows to keep. The oldest are evicted first.
-const MAX_FLOWS: usize = 4096;
+pub(super) const MAX_FLOWS: usize = 4096;
 /// How long flow counters from an unknown interface are kept, in nanoseconds, while the agent waits
 /// to learn which pod owns that interface.
 const RESOLVE_TIMEOUT_NS: u64 = 5_000_000_000;

@@ -207,18 +207,18 @@ async fn serve(
         return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
     };
     encryption.confine_vxlan_devices(&agent.status().get());
-    let agent_handles = (agent.status(), agent.handle());
+    let handles = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
     let others = (handle.clone(), cluster_states, dns_addresses);
     let found = (merged, compiled, remote_pods);
-    let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.public_keys());
+    let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.advertisements());
     let (mut orchestrator, changes) =
-        Orchestrator::new(desired, agent_handles, others, announcer, found, hang_up)?;
+        Orchestrator::new(desired, handles.clone(), others, announcer, found, hang_up)?;
     let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
     let balancer = l2_announcer::run(handle.clone(), changes.clone(), report);
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
     let nodes = handle.as_ref().map(GossipHandle::nodes);
-    let encrypting = encryption.run(changes.states(), nodes, agent.status(), &kernel);
+    let encrypting = encryption.run(changes.states(), nodes, handles, &kernel);
     let handler = ControlHandler {
         containers: CniHandler::new(changes.clone(), agent.status()),
         router: router.clone(),
@@ -238,6 +238,7 @@ async fn serve(
         history: Arc::default(),
         balancing,
         tables: readers,
+        table_sample: watch::Sender::default(),
         flows: flow_thread.as_ref().map(flows::FlowThread::flows),
     };
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
@@ -320,6 +321,7 @@ async fn background_tasks(
         never = node_ports::run(handler.router.clone(), config) => never,
         never = handler.services.run(&handler.router, states, &handler.agent) => never,
         never = handler.sample_counters() => never,
+        never = handler.sample_tables() => never,
         never = handler.log_object_problems() => never,
         never = handler.heartbeat.beat(&handler.orchestrator.compiling_since) => never,
         never = supervisor.run(handler) => never,

@@ -16,7 +16,7 @@ use viaduct_config::{Config, ForwardingMode};
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 use viaduct_ir::Protocol;
 use viaduct_netlink::{TcpPhase, delete_tcp_connection, insert_nat_connection, translated_tuples};
-use viaduct_router::{NodePortConnection, NodePortTable};
+use viaduct_router::{MapGauge, NodePortConnection, NodePortTable};
 
 use super::nat_offload::IpsecCheck;
 use crate::datapath::shared_router::SharedRouter;
@@ -54,9 +54,10 @@ pub(crate) async fn run(router: SharedRouter, config: &Config) -> Infallible {
         scanned_at: None,
         ipsec: IpsecCheck::default(),
     };
+    let gauge = MapGauge::new("node_port_flows", NodePortTable::CAPACITY);
     loop {
         let may_open = enabled && router.lock().may_open_node_ports();
-        let delay = match task.sweep(may_open).await {
+        let delay = match task.sweep(may_open).await.inspect(|it| gauge.set(*it)) {
             Ok(0) if !enabled => break,
             Ok(_) => (task.listed_in * PAUSE_FACTOR).clamp(SWEEP_INTERVAL, LEASE / 2),
             Err(error) => {

@@ -82,7 +82,6 @@ impl<K: Ord + Clone, V: PartialEq + Clone> MapMirror<K, V> {
         }
     }
 
-    #[cfg(test)]
     pub(crate) const fn desired(&self) -> &BTreeMap<K, V> {
         &self.desired
     }

@@ -42,6 +42,7 @@ pub(crate) enum MessageType {
     GetRule = 7,
     DeleteRule = 8,
     NewSet = 9,
+    GetSet = 10,
     DeleteSet = 11,
     NewElements = 12,
     GetElements = 13,
@@ -271,6 +272,10 @@ impl<'a> Attributes<'a> {
 
     pub(crate) fn string(self, kind: u16) -> Option<String> {
         self.bytes(kind).map(until_zero)
+    }
+
+    pub(crate) fn u32(self, kind: u16) -> Option<u32> {
+        Some(u32::from_be_bytes(*self.bytes(kind)?.first_chunk()?))
     }
 
     pub(crate) fn u64(self, kind: u16) -> Option<u64> {

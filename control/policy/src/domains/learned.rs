@@ -392,6 +392,11 @@ impl LearnedAddresses {
         self.pods.values().map(|it| it.size).sum()
     }
 
+    /// Lists each pod with the count to which the limits apply.
+    pub fn sizes(&self) -> impl Iterator<Item = (&ObjectName, usize)> {
+        self.pods.iter().map(|(name, pod)| (name, pod.size))
+    }
+
     /// Returns the number of evicted addresses that a rule used.
     pub const fn evictions(&self) -> u64 {
         self.evictions

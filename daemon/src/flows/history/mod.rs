@@ -20,6 +20,7 @@ use viaduct_model::workload::{is_revision_label, workload_of};
 use viaduct_model::{ObjectName, Pod};
 
 use super::table::shrink_if_sparse;
+use crate::report::TableUsage;
 
 const MAX_RECORDS: usize = 4096;
 /// How long a record is kept after its last packet. It covers a weekly CronJob.
@@ -157,6 +158,10 @@ impl ConnectionHistory {
         if self.coverage.lost_at < oldest {
             self.coverage.lost = 0;
         }
+    }
+
+    pub(super) fn usage(&self) -> TableUsage {
+        TableUsage::new("history", self.records.len(), MAX_RECORDS)
     }
 
     /// Evicts records if there are more than [`MAX_RECORDS`].

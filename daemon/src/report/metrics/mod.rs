@@ -5,6 +5,7 @@ mod cluster;
 mod dns;
 mod encryption;
 pub(crate) mod exposition;
+mod tables;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -48,6 +49,7 @@ pub(crate) fn metrics(
         traffic::pods(&mut all, view, counters);
     }
     workers(&mut all, view, inputs.process);
+    tables::usage(&mut all, &super::tables::tables(view));
     cluster::routes(&mut all, view);
     cluster::kubernetes(&mut all, view, inputs.contact);
     cluster::services(&mut all, view);

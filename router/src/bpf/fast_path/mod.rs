@@ -108,7 +108,7 @@ impl FastPathMaps {
             vnis: MirroredHash::from_ebpf(ebpf, "vnis")?,
             locals: MirroredHash::from_ebpf(ebpf, "locals")?,
             remotes: RemotePrefixMaps::from_ebpf(ebpf)?,
-            next_hops: MirroredArray::from_ebpf(ebpf, "next_hops")?,
+            next_hops: MirroredArray::from_ebpf(ebpf, "next_hops")?.with_gauge(),
             first_paths: MirroredArray::from_ebpf(ebpf, "first_paths")?,
             ecmp_paths: MirroredHash::from_ebpf(ebpf, "ecmp_paths")?,
         })
