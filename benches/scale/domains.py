@@ -223,7 +223,6 @@ def benchmark() -> None:
     start = time.monotonic()
     if not LOAD.exists():
         fail(f"{LOAD} is missing")
-    api_server.GROUPS += ("/apis/policy.networking.k8s.io/v1beta1/",)
     (soak.RUN / "kubeconfig").write_text(json.dumps(soak.KUBECONFIG))
     ip(None, f"route add local {SERVERS} dev lo")
     # The server ends with the sandbox.

@@ -11,7 +11,12 @@ from urllib.parse import parse_qsl, urlsplit
 from sandbox import background, shut_down
 
 ADDRESS = ("192.0.2.254", 6443)
-GROUPS = ("/api/v1/", "/apis/discovery.k8s.io/v1/", "/apis/networking.k8s.io/v1/")
+GROUPS = (
+    "/api/v1/",
+    "/apis/discovery.k8s.io/v1/",
+    "/apis/networking.k8s.io/v1/",
+    "/apis/policy.networking.k8s.io/v1beta1/",
+)
 
 
 def merge(target, patch):

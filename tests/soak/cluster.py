@@ -8,11 +8,14 @@ from pathlib import Path
 
 import api_server
 import objects
+from outside import AGENT_CONFIGURATION, Outside
 from sandbox import Failure, inside, run, wait_for
 from underlay import UnderlayCapture
 
 RUN = Path("/run/soak")
 GATEWAY = api_server.ADDRESS[0]
+# The busy pod opens this many flows in about ten seconds.
+MAX_FLOWS = 8192
 KUBECONFIG = {
     "current-context": "soak",
     "contexts": [{"name": "soak", "context": {"cluster": "soak", "user": "soak"}}],
@@ -117,13 +120,15 @@ class Pod:
 
 
 class Cluster:
-    """Each node has four permanent pods.
+    """Each node has five permanent pods, and node a also has `busy`.
 
     | Pod | Role |
     |---|---|
     | `client` | Sends the allowed traffic. On node c it uses DNAT, elsewhere socket load balancing |
+    | `busy` | Opens more short flows than the flow table holds |
+    | `crawler` | Reaches outside servers under a domain rule |
     | `intruder` | Sends the denied and spoofed traffic |
-    | `web` | A server without a policy, behind a NodePort Service and an Ingress |
+    | `web` | A server without a policy, behind a NodePort Service, a BGP load balancer and an Ingress |
     | `db` | A server that admits only clients, behind a ClusterIP Service |
     """
 
@@ -136,13 +141,17 @@ class Cluster:
         self.api = api = api_server.ApiServer()
         self.nodes = [Node(name, number, binaries, "dsr" if dsr else "snat") for number, name in enumerate("abc", 1)]
         self.underlay = UnderlayCapture(self.nodes) if encrypted else None
-        for node in self.nodes if encrypted else ():
+        self.outside = Outside(self.nodes, RUN)
+        for node in self.nodes:
             with node.config.open("a") as file:
-                file.write(f'[encryption]\nstate = "{node.disk}/state"\n')
+                file.write(f"{AGENT_CONFIGURATION}[ebpf]\nmax_flows = {MAX_FLOWS}\n")
+                if encrypted:
+                    file.write(f'[encryption]\nstate = "{node.disk}/state"\n')
         for name in (objects.NAMESPACE, "kube-system"):
             api.put("namespaces", {"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}})
         api.put("services", objects.dns_service())
         api.put("ingressclasses", objects.ingress_class())
+        api.put("clusternetworkpolicies", objects.domain_policy())
         if with_policy:
             api.put("networkpolicies", objects.policy("db", {"app": "db"}))
         for node in self.nodes:
@@ -151,12 +160,16 @@ class Cluster:
         for node in self.nodes:
             node.await_ready()
             node.start_proxy()
-            for app in ("client", "intruder", "web", "db"):
+            for app in ("client", "crawler", "intruder", "web", "db"):
                 socket_lb = (node.name, app) != ("c", "client")
                 node.pods[app] = self.add_pod(f"{app}-{node.name}", node, app, socket_lb)
             self.expose(node.pods["web"], f"10.96.1.{node.number}", 30000 + node.number)
             self.expose(node.pods["db"], f"10.96.2.{node.number}")
             api.put("ingresses", objects.ingress(node.pods["web"].name))
+            api.put("endpointslices", objects.endpoint_slice(f"routed-{node.name}", node.pods["web"]))
+            api.put("services", objects.load_balancer(f"routed-{node.name}", node.number, "Local"))
+        self.busy = self.add_pod("busy", self.nodes[0], "client")
+        self.outside.await_domain_rules()
 
     def pairs(self):
         """Returns each node with the next one."""

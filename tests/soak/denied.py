@@ -6,7 +6,7 @@ import socket
 import struct
 import time
 
-from objects import DENIED_PORT, ECHO_PORT
+from objects import DENIED_PORT, ECHO_PORT, UNRESOLVED_IP
 from sandbox import Failure, background, open_socket, wait_for
 
 # Every denied or spoofed datagram contains the marker, followed by a label and a semicolon.
@@ -32,11 +32,14 @@ class Denied:
                 sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 16 << 20)
                 sock.bind(("eth0", ETH_P_IP))
                 self.captures.append((node.pods[app], sock))
-                background(self.capture, node.pods[app], sock)
+                background(self.capture, node.pods[app].name, sock)
+        outside = open_socket(None, socket.SOCK_DGRAM)
+        outside.bind((UNRESOLVED_IP, ECHO_PORT))
+        background(self.capture, UNRESOLVED_IP, outside)
         self.check_captures()
         background(self.send_steadily)
 
-    def capture(self, pod, sock):
+    def capture(self, name, sock):
         while True:
             packet = sock.recv(65536)
             label = None
@@ -47,22 +50,26 @@ class Denied:
             elif packet[9] == socket.IPPROTO_TCP and packet[22:24] == struct.pack("!H", DENIED_PORT):
                 label = "TCP to a denied port"
             if label == "control":
-                self.controls[pod.name] += 1
+                self.controls[name] += 1
             elif label:
-                self.delivered.append((time.monotonic(), f"{label} > {pod.name}"))
+                self.delivered.append((time.monotonic(), f"{label} > {name}"))
+
+    def await_control(self, node, name, ip):
+        with open_socket(node.pods["client"].name, socket.SOCK_DGRAM) as client:
+
+            def seen():
+                client.sendto(marked("control"), (ip, ECHO_PORT))
+                time.sleep(0.05)
+                return self.controls[name]
+
+            wait_for(f"the capture in {name}", seen)
 
     def check_captures(self):
         """Proves that each capture reports a marked datagram on an allowed path, and missed no packet."""
         self.controls.clear()
+        self.await_control(self.cluster.nodes[0], UNRESOLVED_IP, UNRESOLVED_IP)
         for pod, sock in self.captures:
-            with open_socket(pod.node.pods["client"].name, socket.SOCK_DGRAM) as client:
-
-                def seen(pod=pod, client=client):
-                    client.sendto(marked("control"), (pod.ip, ECHO_PORT))
-                    time.sleep(0.05)
-                    return self.controls[pod.name]
-
-                wait_for(f"the capture in {pod.name}", seen)
+            self.await_control(pod.node, pod.name, pod.ip)
             if missed := struct.unpack("II", sock.getsockopt(SOL_PACKET, PACKET_STATISTICS, 8))[1]:
                 raise Failure(f"the capture in {pod.name} missed {missed} packets")
 
@@ -83,6 +90,7 @@ class Denied:
             intruder, db = node.pods["intruder"], peer.pods["db"]
             probes += [(intruder, (ip, ECHO_PORT)) for ip in (db.ip, db.service_ip, node.pods["db"].ip)]
             probes.append((node.pods["client"], (db.ip, DENIED_PORT)))
+            probes.append((node.pods["crawler"], (UNRESOLVED_IP, ECHO_PORT)))
         lasting = [open_socket(pod.name, socket.SOCK_DGRAM) for pod, _ in probes]
         while True:
             for (pod, address), sock in zip(probes, lasting, strict=True):

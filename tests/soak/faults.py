@@ -12,6 +12,7 @@ from random import Random
 from churn import await_service
 from flood import flood
 from load import Loss
+from objects import ALLOWED_IP
 from sandbox import STEP_TIMEOUT, Failure, wait_for
 
 KINDS = ["kill", "freeze", "restart", "link-down", "flush", "full-disk", "api-outage", "flood"]
@@ -56,7 +57,7 @@ class Fault:
         getattr(self, self.kind.replace("-", "_"))()
 
     def await_recovery(self, cluster, load, number):
-        """Waits until the agents are ready, every flow works, and every node applies a new Service."""
+        """Waits until the agents are ready, every flow works, and every node applies new objects."""
         for node in cluster.nodes:
             node.await_ready()
         name, ip = f"recovery-{number}", f"10.96.4.{1 + number % 250}"
@@ -65,6 +66,8 @@ class Fault:
             await_service(cluster, name, ip)
         finally:
             cluster.delete_service(name)
+        cluster.outside.await_bgp(cluster)
+        cluster.outside.await_domain_rules()
         load.await_success()
         self.recovered = True
 
@@ -81,7 +84,8 @@ class Fault:
             # The fallback DNS servers are on other nodes.
             affected = loss.path.nodes if loss.kind == "dns" else loss.path.links
             return self.node.name in affected and self.overlaps(replace(loss, at=loss.at + IN_FLIGHT))
-        if loss.kind == "connection":
+        # The kernel forgets the connections that it has masqueraded to a link that goes down.
+        if loss.kind == "connection" or (loss.kind == "stream" and loss.path.address[0] == ALLOWED_IP):
             return self.kind == "link-down" and self.node.name in loss.path.links and self.overlaps(loss)
         return any(it.excuses(loss) for it in self.allowances)
 

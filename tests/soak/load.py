@@ -9,11 +9,14 @@ import threading
 import time
 from dataclasses import dataclass
 
-from objects import DNS_IP, ECHO_PORT, NAMESPACE
+from objects import ALLOWED_IP, DNS_IP, ECHO_PORT, LOAD_BALANCER_NETWORK, NAMESPACE
 from sandbox import background, open_socket, wait_for
 
 # Seconds until a datagram counts as lost, a new connection as failed, and a stalled one as broken.
 DATAGRAM_TIMEOUT, CONNECT_TIMEOUT, STALL_TIMEOUT = 10, 30, 60
+# The queries in one burst of the busy pod, and the seconds until they count as lost.
+BURST, BURST_TIMEOUT = 32, 2
+MAX_PAUSE = 2
 # The destination IP and the time of the last successful echo, by namespace and source port.
 last_port_use = {}
 
@@ -28,7 +31,7 @@ class Path:
     links: frozenset = frozenset()  # The nodes whose underlay it crosses.
     tables: frozenset = frozenset()  # The nodes whose nftables table it needs, for NAT or a policy.
     nodes: frozenset = frozenset()  # The nodes that forward it.
-    tcp_dnat: frozenset = frozenset()  # The nodes that DNAT its TCP connections.
+    tcp_dnat: frozenset = frozenset()  # The nodes that DNAT or masquerade its TCP connections.
 
 
 @dataclass
@@ -138,14 +141,40 @@ class Flow:
                 except OSError as error:
                     self.load.losses.append(Loss(self.kind, self.path, since, time.monotonic(), str(error)))
 
-    def connections(self, attempt):
-        while not self.load.stopping.wait(0.3):
+    def rounds(self, pause):
+        """Yields until the load stops. Slow rounds get longer pauses, which leave a busy CPU to the agents."""
+        duration = 0
+        while not self.load.stopping.wait(min(max(pause, 5 * duration), MAX_PAUSE)):
+            start = time.monotonic()
+            yield
+            duration = time.monotonic() - start
+
+    def connections(self, attempt, pause=0.3):
+        for _ in self.rounds(pause):
             start = time.monotonic()
             try:
                 attempt()
                 self.count(start)
             except OSError as error:
                 self.count(start, error)
+
+    def queries(self):
+        """Sends up to ten bursts of queries per second, each query from a new socket."""
+        for _ in self.rounds(0.1):
+            sent = []
+            for _ in range(BURST):
+                sock = open_socket(self.path.namespace, socket.SOCK_DGRAM)
+                sent.append((sock, time.monotonic()))
+                with contextlib.suppress(OSError):
+                    sock.connect(self.path.address)
+                    sock.send(b"query")
+            for sock, start in sent:
+                with sock:
+                    sock.settimeout(max(start + BURST_TIMEOUT - time.monotonic(), 0.001))
+                    try:
+                        self.count(start, None if sock.recv(64) == b"query" else "wrong reply")
+                    except OSError as error:
+                        self.count(start, error)
 
     def datagrams(self, request, expected):
         """Sends ten numbered requests per second from one socket. Replies must contain `expected`."""
@@ -172,11 +201,12 @@ class Flow:
 
 
 def echo_paths(node, peer, dsr):
-    """Returns the paths from a node's client, and from outside through its NodePort."""
+    """Returns the paths from a node's client, and from outside through its NodePort and its BGP route."""
     client, both = node.pods["client"].name, frozenset({node.name, peer.name})
     here, there = frozenset({node.name}), frozenset({peer.name})
     web, db, local_db = peer.pods["web"], peer.pods["db"], node.pods["db"]
     node_port = (node.ip, 30000 + peer.number)
+    routed = (f"{LOAD_BALANCER_NETWORK}.{node.number}", ECHO_PORT)
     node_port_nat = there if dsr else here
     dnat = frozenset() if node.pods["client"].socket_lb else here
     return [
@@ -186,6 +216,22 @@ def echo_paths(node, peer, dsr):
         Path(f"{client} > Service {web.name}", client, (web.service_ip, ECHO_PORT), both, here, both, dnat),
         Path(f"{client} > Service {db.name}", client, (db.service_ip, ECHO_PORT), both, both, both, dnat),
         Path(f"NodePort on {node.name} > {web.name}", None, node_port, both, node_port_nat, both, node_port_nat),
+        Path(f"BGP route to {node.name} > web-{node.name}", None, routed, here, here, here, here),
+        outside_path(node.pods["crawler"]),
+    ]
+
+
+def outside_path(pod):
+    here = frozenset({pod.node.name})
+    return Path(f"{pod.name} > outside", pod.name, (ALLOWED_IP, ECHO_PORT), here, here, here, here)
+
+
+def busy_paths(pod, peer):
+    both, web, db = frozenset({pod.node.name, peer.name}), peer.pods["web"], peer.pods["db"]
+    return [
+        Path(f"{pod.name} > Service {web.name}", pod.name, (web.service_ip, ECHO_PORT), both, both, both),
+        Path(f"{pod.name} > {db.name}", pod.name, (db.ip, ECHO_PORT), both, both, both),
+        outside_path(pod),
     ]
 
 
@@ -207,6 +253,9 @@ class Load:
             path = Path(f"ingress on {node.name} > {web.name}", None, (node.ip, 80), both, frozenset(), both)
             host = f"{web.name}.example"
             self.add("connection", path, Flow.connections, lambda it=path, host=host: get(it.address, host))
+        for path in busy_paths(cluster.busy, cluster.nodes[1]):
+            self.add("udp", path, Flow.queries)
+            self.add("connection", path, Flow.connections, lambda it=path: echo_once(it.namespace, it.address), 0.05)
         self.await_success()
         self.start = time.monotonic()
 

@@ -3,6 +3,10 @@
 NAMESPACE = "soak"
 ECHO_PORT, HTTP_PORT, DENIED_PORT = 8080, 8081, 9090
 DNS_IP = "10.96.0.10"
+# The first three bytes of two /24s.
+OUTSIDE_NETWORK, LOAD_BALANCER_NETWORK = "203.0.113", "198.51.100"
+# Outside servers. The crawlers keep resolving the first, and never resolve the second.
+ALLOWED_IP, UNRESOLVED_IP = f"{OUTSIDE_NETWORK}.1", f"{OUTSIDE_NETWORK}.2"
 PORTS = [
     {"name": "tcp", "protocol": "TCP", "port": ECHO_PORT},
     {"name": "udp", "protocol": "UDP", "port": ECHO_PORT},
@@ -37,6 +41,13 @@ def service(name, ip, node_port=None):
     return {"metadata": metadata(name), "spec": {"type": kind, "clusterIP": ip, "clusterIPs": [ip], "ports": ports}}
 
 
+def load_balancer(name, host, traffic_policy):
+    item = service(name, f"10.96.5.{host}")
+    ip = f"{LOAD_BALANCER_NETWORK}.{host}"
+    item["spec"] |= {"type": "LoadBalancer", "loadBalancerIP": ip, "externalTrafficPolicy": traffic_policy}
+    return item
+
+
 def dns_service():
     ports = [{"name": it.lower(), "protocol": it, "port": 53} for it in ("UDP", "TCP")]
     return {
@@ -65,6 +76,17 @@ def policy(name, labels, port=ECHO_PORT):
         "metadata": metadata(name),
         "spec": {"podSelector": {"matchLabels": labels}, "policyTypes": ["Ingress"], "ingress": [rule]},
     }
+
+
+def domain_policy():
+    """Lets the crawlers reach only those outside servers that they have resolved."""
+    subject = {"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "crawler"}}}}
+    egress = [
+        {"action": "Accept", "to": [{"domainNames": ["*.example.test"]}]},
+        {"action": "Deny", "to": [{"networks": [f"{OUTSIDE_NETWORK}.0/24"]}]},
+    ]
+    spec = {"tier": "Admin", "priority": 1, "subject": subject, "egress": egress}
+    return {"metadata": {"name": "crawler"}, "spec": spec}
 
 
 def ingress(name):
