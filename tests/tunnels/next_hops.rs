@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use viaduct_api::routes::{NextHop, Route};
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, Namespace, Node, Pod, TestAgent, Testbed, rounds, vtep_mac,
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, Pod, TestAgent, Testbed, Vxlan, rounds, vtep_mac,
     wait_for,
 };
 
@@ -36,6 +36,32 @@ fn next_hop_resolves_when_node_appears() {
     ra.await_first_route();
     rb.await_routes(&[1]);
     assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
+}
+
+#[test]
+fn a_flushed_neighbour_is_used_until_its_resolution_fails() {
+    let mut bed = Testbed::new();
+    let (a, b) = (bed.node(1, 1), bed.node(2, 1));
+    let (web, far) = (bed.pod(&a, "web", 2), bed.pod(&b, "web", 2));
+    let host = &a.namespace;
+    // The peer sends no ARP requests, from which its MAC could be learned.
+    let mac = host.mac("eth0");
+    (b.namespace).run(&format!(
+        "ip neighbour replace 192.0.2.1 lladdr {mac} dev eth0"
+    ));
+    b.configure_kernel_peer(&far, &[1], Vxlan::default());
+    let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], LONG_HEARTBEAT);
+    agent.await_first_route();
+    web.namespace.await_ping(&far.v4());
+
+    (b.namespace).run("sysctl -qw net.ipv4.conf.eth0.arp_ignore=8");
+    host.run("sysctl -qw net.ipv4.neigh.eth0.mcast_solicit=600");
+    host.run("ip neighbour flush dev eth0");
+    wait_for("the flush", || next_hops(&agent).is_empty());
+    assert_eq!(web.namespace.ping(&far.v4(), 3, 56), 3);
+
+    host.run("sysctl -qw net.ipv4.neigh.eth0.mcast_solicit=1");
+    wait_for("the failure", || web.namespace.ping(&far.v4(), 1, 56) == 0);
 }
 
 /// `gc_thresh3` allows 1,024 ordinary neighbour entries by default, for the whole machine.

@@ -286,15 +286,15 @@ impl<D: DataPlane> Reconciler<D> {
         let tunnel = self.route_index.tunnel(id)?;
         let state = self.route_index.vteps.get(&tunnel.vtep)?;
         let on_link = !state.is_ecmp()
-            && matches!(state.hops.as_deref(), Ok([hop]) if hop.address == tunnel.vtep);
-        let state = match (self.underlay.state(), &state.hops) {
-            (Ok(underlay), Ok(hops)) => {
+            && matches!(&state.forwarding_hops[..], [hop] if hop.address == tunnel.vtep);
+        let state = match self.underlay.state() {
+            Ok(underlay) => {
                 let TunnelMtu { bytes, .. } = next_hop::tunnel_mtu(underlay.mtu, state.limits());
                 let bytes = bytes.saturating_sub(self.options.underlay.overhead());
-                let hops = (&hops[..], state.is_ecmp());
+                let hops = (&state.forwarding_hops[..], state.is_ecmp());
                 next_hop::next_hop_state(underlay, tunnel.vtep, hops, &tunnel.overlay, bytes)
             }
-            _ => NextHopState::Unresolved,
+            Err(_) => NextHopState::Unresolved,
         };
         Some(NextHop {
             vtep: tunnel.vtep,

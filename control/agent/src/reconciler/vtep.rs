@@ -27,6 +27,9 @@ const PMTU_EXPIRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) struct Vtep {
     observed: ObservedVtep,
     pub(super) hops: Result<Vec<FirstHop>, UnresolvedReason>,
+    /// The next hops in the FIB. The datapath cannot queue packets as the kernel does, so it keeps a
+    /// flushed neighbour's MAC until the new resolution succeeds or fails.
+    pub(super) forwarding_hops: Vec<FirstHop>,
     /// When to probe the VTEP's neighbours next.
     pub(super) probe_at: Instant,
     /// The time at which the kernel's route to the VTEP must be looked up again because a path MTU
@@ -70,6 +73,7 @@ impl Vtep {
                 mend: reason.remedy("the underlay"),
             }),
             hops: Err(reason),
+            forwarding_hops: Vec::new(),
             probe_at: now,
             lookup_at: None,
             reported_mtu: None,
@@ -121,6 +125,13 @@ impl Vtep {
         let hops = next_hop::first_hops(underlay, vtep, observed);
         self.neighbours = next_hop::neighbours_towards(underlay, vtep, observed).collect();
         self.observed = observed.clone();
+        match &hops {
+            Ok(hops) => self.forwarding_hops.clone_from(hops),
+            Err(UnresolvedReason::NeighbourPending(_)) => {
+                (self.forwarding_hops).retain(|it| self.neighbours.contains(&it.address));
+            }
+            Err(_) => self.forwarding_hops.clear(),
+        }
         let before = std::mem::replace(&mut self.hops, hops);
         let addresses = |hops: &Result<Vec<FirstHop>, UnresolvedReason>| {
             let hops = hops.as_ref().ok()?;
