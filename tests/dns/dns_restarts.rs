@@ -124,7 +124,7 @@ fn open_udp_sockets_fall_back_to_another_node_and_return() {
 
 /// A client's source port can be 53, so the ICMP error about a response can quote that port too.
 #[test]
-fn an_undeliverable_response_is_no_crash() {
+fn an_undeliverable_response_or_a_rejected_query_is_no_crash() {
     let keys = "[dns]\nupstreams = [\"192.0.2.250\"]\n";
     let mut cluster: Topology<1> = TopologyBuilder::new().start_with_keys([(1, "app")], keys);
     let host = &cluster.nodes[0].namespace;
@@ -146,4 +146,16 @@ fn an_undeliverable_response_is_no_crash() {
     let error = server.recv(&mut [0]).expect_err("an ICMP error");
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     assert!(list("dns_alive").contains("elements"));
+
+    host.run(
+        "nft add table inet host ; \
+         add chain inet host in { type filter hook input priority 10 ; } ; \
+         add rule inet host in udp dport 53 reject",
+    );
+    for server in &SERVERS[..2] {
+        let response = host.lookup(Udp, server, "example.org");
+        let error = response.expect_err("an ICMP error");
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
+        assert!(list("dns_alive").contains("elements"), "{server}");
+    }
 }

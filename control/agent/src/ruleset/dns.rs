@@ -19,7 +19,7 @@ use viaduct_nftables::{
     Chain, Direction, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
 };
 
-use super::dns_liveness::{add_heartbeat, alive_key, crash_chain, crash_rules};
+use super::dns_liveness::{add_crash_chains, add_heartbeat, alive_key};
 use super::node_sets::NodeSets;
 use super::of_family;
 use crate::options::NetworkOptions;
@@ -90,7 +90,7 @@ pub(super) fn fill_fallback(
     for family in network.own_addresses().map(Family::of) {
         add_servers(table, family, fallbacks);
         let to_server = Rule::new().in_set(CtSaddr(Direction::Reply, family), address_set(family));
-        crash.extend(crash_rules(ALIVE, family, DNS_PORT, &to_server));
+        crash.push((family, DNS_PORT, to_server));
         let from_pod =
             Rule::new().is_any_of(Saddr(family), of_family(&network.cluster_prefixes, family));
         let query_while_down = Rule::new()
@@ -107,7 +107,7 @@ pub(super) fn fill_fallback(
         nat_in.push(from_pod.then(&dnat));
         nat_out.push(dnat);
     }
-    table.add_chain("dns_crash", crash_chain(crash));
+    add_crash_chains(table, "dns_crash", ALIVE, crash);
     table.add_chain(
         "dns_zone_in",
         Chain::filter(Hook::Prerouting, priority::RAW, zone_in),

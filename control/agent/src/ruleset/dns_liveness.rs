@@ -7,11 +7,17 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use viaduct_fib::HeartbeatMarks;
-use viaduct_nftables::Field::{CtDirection, IcmpType, Icmpv6Type, Mark, Payload, Sport, TcpFlags};
+use viaduct_nftables::Field::{
+    CtDirection, CtMark, IcmpType, Icmpv6Type, L4Proto, Mark, Payload, Sport, TcpFlags, UdpDport,
+};
 use viaduct_nftables::{Chain, Element, Expr, Family, Hook, Rule, Set, Table, Value, priority};
 
 /// How long a server counts as alive after a heartbeat.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The conntrack mark bit of a query that has passed the host's firewall, until its response. A
+/// firewall's `reject` sends the same ICMP error as a closed port.
+const DELIVERED_BIT: u32 = 0x0100_0000;
+const AFTER_FIREWALLS: i32 = 1 << 30;
 const UDP: u8 = 17;
 const ICMPV6_UNREACHABLE: u8 = 1;
 const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
@@ -37,24 +43,41 @@ pub(super) fn add_heartbeat(table: &mut Table, set: &str, marks: HeartbeatMarks)
     .map(|rule| rule.notrack().accept())
 }
 
-/// Returns the chain for [`crash_rules`], which runs after conntrack and before reverse NAT.
-pub(super) fn crash_chain(rules: impl IntoIterator<Item = Rule>) -> Chain {
-    Chain::filter(Hook::Output, priority::MANGLE, rules)
-}
-
-/// Returns the rules for the kernel's refusals at a server's closed `port`. `to_server` matches the
-/// conntrack entries of its queries.
+/// Adds the chains for the kernel's refusals at a server's closed port. Each of the `servers` is a
+/// family, a port, and a match for the conntrack entries of its queries.
 ///
 /// An ICMP error empties the heartbeat `set`, so the client's retry reaches another server. A TCP
 /// reset proves nothing, because any pod can cause one. It is dropped, after conntrack has deleted
 /// the entry. The client retransmits its SYN after a second, when the heartbeat has expired.
-pub(super) fn crash_rules(set: &str, family: Family, port: u16, to_server: &Rule) -> [Rule; 2] {
-    [
-        udp_refusal(family, port)
-            .then(to_server)
-            .delete_from_set(set, alive_key(), None),
-        tcp_refusal(port).then(to_server).counter().drop(),
-    ]
+pub(super) fn add_crash_chains(
+    table: &mut Table,
+    name: &str,
+    set: &str,
+    servers: impl IntoIterator<Item = (Family, u16, Rule)>,
+) {
+    let (mut input, mut output) = (Vec::new(), Vec::new());
+    for (family, port, to_server) in servers {
+        let query = Rule::new().is(UdpDport, port).then(&to_server);
+        input.push(query.set(CtMark, CtMark.with_bits(DELIVERED_BIT)));
+        let response = Rule::new().is(L4Proto, Value::UDP).is(Sport, port);
+        output.extend([
+            response
+                .then(&to_server)
+                .set(CtMark, CtMark.masked(!DELIVERED_BIT)),
+            udp_refusal(family, port)
+                .then(&to_server)
+                .is_not(CtMark.masked(DELIVERED_BIT), 0_u32)
+                .delete_from_set(set, alive_key(), None),
+            tcp_refusal(port).then(&to_server).counter().drop(),
+        ]);
+    }
+    let input = Chain::filter(Hook::Input, AFTER_FIREWALLS, input);
+    table.add_chain(format!("{name}_in"), input);
+    // This runs after conntrack, and before reverse NAT and the host's rules that read marks.
+    table.add_chain(
+        name,
+        Chain::filter(Hook::Output, priority::MANGLE - 1, output),
+    );
 }
 
 fn udp_refusal(family: Family, port: u16) -> Rule {

@@ -17,7 +17,7 @@ use viaduct_nftables::{
 };
 
 use super::dns::DNS_PORT;
-use super::dns_liveness::{add_heartbeat, alive_key, crash_chain, crash_rules};
+use super::dns_liveness::{add_crash_chains, add_heartbeat, alive_key};
 use super::of_family;
 use crate::options::NetworkOptions;
 
@@ -35,13 +35,13 @@ pub(super) fn fill(
     let heartbeat = add_heartbeat(table, ALIVE, DNS_PROXY_HEARTBEAT);
     let heartbeat = Chain::filter(Hook::Output, priority::RAW, heartbeat);
     table.add_chain("dns_proxy_heartbeat", heartbeat);
-    let crash = plan.listen.iter().flat_map(|proxy| {
+    let crash = plan.listen.iter().map(|proxy| {
         let family = Family::of(proxy.ip());
         let redirected = (Rule::new().has_flag(CtStatus, Value::DNAT))
             .is(CtSaddr(Direction::Reply, family), proxy.ip());
-        crash_rules(ALIVE, family, proxy.port(), &redirected)
+        (family, proxy.port(), redirected)
     });
-    table.add_chain("dns_proxy_crash", crash_chain(crash));
+    add_crash_chains(table, "dns_proxy_crash", ALIVE, crash);
     redirect(table, plan, lacks_zones);
     restore_sources(table, network, plan);
 }
