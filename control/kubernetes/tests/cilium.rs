@@ -504,6 +504,37 @@ fn deny_rules_over_the_budget_share_one_set_that_tracks_the_endpoints() {
 }
 
 #[test]
+fn prefixes_replace_an_oversized_set_of_denied_endpoints() {
+    let services = ["{k8sService: {serviceName: big}}"; 200].join(", ");
+    let deny = format!("[{{toServices: [{services}]}}]");
+    let spec = format!("spec: {{@, egress: [{{toEntities: [all]}}], egressDeny: {deny}}}");
+    let (mut cluster, mut admission) = (
+        with_big_service(&policy(&spec), "bank", 600),
+        Admission::default(),
+    );
+    admission.apply(&mut cluster.clone());
+    // The set would also hold the endpoints of a Service that the rule does not name.
+    let slices = with_big_service("", "bank", 250_000).slices;
+    let (name, slice) = slices
+        .iter()
+        .find(|it| &*it.0.name == "big")
+        .expect("a slice");
+    let (mut name, mut slice) = (name.clone(), EndpointSlice::clone(slice));
+    (name.name, slice.service) = ("other".into(), "other".into());
+    cluster.slices.insert(name, slice.into());
+    admission.apply(&mut cluster);
+    assert!(
+        policies(&cluster, "a")
+            .sets
+            .values()
+            .all(|it| it.len() < 500)
+    );
+    for (address, is_allowed) in [(1_u32, false), (599, false), (608, true)] {
+        assert_eq!(reaches(&cluster, address.to_be_bytes(), 80), is_allowed);
+    }
+}
+
+#[test]
 fn gateway_addresses_follow_other_nodes_settings_and_pods() {
     let objects = r#"---
 apiVersion: v1

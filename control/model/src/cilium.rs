@@ -235,7 +235,8 @@ impl CiliumObjects {
                     "toServices",
                     format!("the Services of namespace {it} exceed a size limit"),
                     "they match nothing, except that deny rules deny all pods of that namespace, \
-                     and the external endpoints of all such namespaces if a Service has no selector",
+                     and the external endpoints of all such namespaces if a Service has no selector \
+                     (beyond 250,000 endpoints, prefixes that cover them)",
                     "select fewer Services; docs/limits.md lists the limits",
                 )
             }));

@@ -197,7 +197,10 @@ impl KindAdmission {
             };
         }
         if !changed.is_empty() {
-            let affected = self.admitted.iter().filter(|it| changed.affect(it.1));
+            let affected = self.admitted.iter().filter(|(name, policy)| {
+                let resolved = self.resolved.get(*name);
+                changed.affect(policy) || resolved.is_some_and(|it| changed.resize_any(&it.omitted))
+            });
             stale.extend(affected.map(|it| &it.0.namespace));
         }
         if stale.is_empty() {

@@ -3,11 +3,14 @@
 //! Peers are counted before they are copied. The Services of other namespaces have a budget of
 //! their own, so that their owners cannot get a policy refused. Beyond that budget, nothing is
 //! copied: all deny rules of a namespace share one set with the omitted namespaces' endpoints.
+//! If that set would be too large, a few prefixes cover the endpoints instead.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use viaduct_ir::changes;
 
 use super::limit;
@@ -25,6 +28,10 @@ const API_SERVERS: [&str; 2] = ["default", "kubernetes"];
 const PEERS: Limit = limit("CIDRs and endpoints in referenced objects", 25_000, 100_000);
 /// The least that a Service counts as, because it can need a pod set.
 const MIN_SERVICE_SIZE: usize = 25;
+/// The most endpoints of omitted namespaces that deny rules match one by one.
+const MAX_OMITTED_ENDPOINTS: usize = 250_000;
+/// The most prefixes that cover the endpoints of one IP family.
+const MAX_COVERING_PREFIXES: usize = 32;
 
 type NamedService<'a> = (&'a ObjectName, &'a Arc<Service>);
 
@@ -72,12 +79,13 @@ impl<'a> Resolver<'a> {
             total > per_namespace
         });
         let oversized = Arc::new(shares.into_iter().map(|it| it.0.to_owned()).collect());
+        let stand_ins = LazyCell::new(|| self.omitted_endpoints(&oversized));
         for (_, policy) in policies {
             let mut omitted = BTreeSet::new();
             for rules in policy.directions_mut() {
                 let deny = rules.deny.iter_mut().map(|it| (it, true));
                 for (rule, denies) in deny.chain(rules.allow.iter_mut().map(|it| (it, false))) {
-                    omitted.extend(self.fill(rule, denies, &oversized));
+                    omitted.extend(self.fill(rule, denies, &oversized, || stand_ins.to_vec()));
                 }
             }
             policy.omitted = omitted.into_iter().map(str::to_owned).collect();
@@ -123,12 +131,39 @@ impl<'a> Resolver<'a> {
         all
     }
 
+    /// Returns peers that include all external endpoints of the `oversized` namespaces.
+    fn omitted_endpoints(&self, oversized: &Arc<BTreeSet<String>>) -> Vec<CiliumPeer> {
+        let slices = oversized
+            .iter()
+            .flat_map(|it| in_namespace(&self.cluster.slices, it));
+        if slices.map(|it| it.1.endpoints.len()).sum::<usize>() <= MAX_OMITTED_ENDPOINTS {
+            return vec![CiliumPeer::ExternalEndpoints(Arc::clone(oversized))];
+        }
+        let mut covers = [Cover::default(), Cover::default()];
+        for namespace in oversized.iter() {
+            let services = in_namespace(&self.cluster.services, namespace);
+            for (name, _) in services.filter(|it| it.1.selector.is_empty()) {
+                let slices = self.index.slices([&name.namespace, &name.name]);
+                for address in slices.iter().copied().flat_map(addresses) {
+                    covers[usize::from(address.is_ipv6())].insert(address);
+                }
+            }
+        }
+        let prefixes = covers.into_iter().flat_map(|it| it.0);
+        let blocks = prefixes.map(|prefix| RulePeer::Block {
+            prefix,
+            except: Vec::new(),
+        });
+        blocks.map(CiliumPeer::External).collect()
+    }
+
     /// Fills in a rule's peers. Returns the `oversized` namespaces whose Services it omits.
     fn fill(
         &self,
         rule: &mut CiliumRule,
         denies: bool,
-        oversized: &Arc<BTreeSet<String>>,
+        oversized: &BTreeSet<String>,
+        omitted_endpoints: impl FnOnce() -> Vec<CiliumPeer>,
     ) -> BTreeSet<&'a str> {
         let (mut peers, mut omitted) = (Vec::new(), BTreeSet::new());
         let (mut lacks_cidrs, mut lacks_endpoints) = (false, false);
@@ -166,7 +201,7 @@ impl<'a> Resolver<'a> {
             peers.extend(CiliumPeer::world());
         }
         if denies && lacks_endpoints {
-            peers.push(CiliumPeer::ExternalEndpoints(Arc::clone(oversized)));
+            peers.extend(omitted_endpoints());
         }
         if denies && !omitted.is_empty() {
             let key = NAMESPACE_NAME_LABEL.to_owned();
@@ -218,6 +253,24 @@ impl<'a> Resolver<'a> {
     }
 }
 
+/// Prefixes of one family and one length, which is the longest at which few cover all addresses.
+#[derive(Default)]
+struct Cover(Vec<IpNet>);
+
+impl Cover {
+    fn insert(&mut self, address: IpAddr) {
+        let length = self.0.first().map(IpNet::prefix_len);
+        let prefix = length.map_or(address.into(), |it| IpNet::new_assert(address, it).trunc());
+        if let Err(at) = self.0.binary_search(&prefix) {
+            self.0.insert(at, prefix);
+        }
+        while self.0.len() > MAX_COVERING_PREFIXES {
+            self.0 = self.0.iter().filter_map(IpNet::supernet).collect();
+            self.0.dedup();
+        }
+    }
+}
+
 /// Returns how many times a rule's peers are compiled.
 pub(super) fn copies(rule: &CiliumRule, is_egress: bool) -> usize {
     let filtered = rule.dns_filters.iter().flat_map(|it| &it.0);
@@ -256,6 +309,8 @@ impl Reference {
 #[derive(Default)]
 pub(super) struct ChangedObjects<'a> {
     api_servers: bool,
+    /// The namespaces whose number of endpoints may have changed.
+    resized: BTreeSet<&'a str>,
     services: Vec<NamedService<'a>>,
     groups: Vec<(&'a String, &'a Arc<CidrGroup>)>,
 }
@@ -271,6 +326,9 @@ impl<'a> ChangedObjects<'a> {
             let both = before.zip(after);
             if both.is_some_and(|(a, b)| a.service == b.service && addresses(a).eq(addresses(b))) {
                 continue;
+            }
+            if both.is_none_or(|(a, b)| a.endpoints.len() != b.endpoints.len()) {
+                all.resized.insert(&*name.namespace);
             }
             for slice in before.into_iter().chain(after) {
                 all.api_servers |= [&*name.namespace, &*slice.service] == API_SERVERS;
@@ -294,7 +352,16 @@ impl<'a> ChangedObjects<'a> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.api_servers && self.services.is_empty() && self.groups.is_empty()
+        !self.api_servers
+            && self.resized.is_empty()
+            && self.services.is_empty()
+            && self.groups.is_empty()
+    }
+
+    pub(super) fn resize_any(&self, namespaces: &[String]) -> bool {
+        namespaces
+            .iter()
+            .any(|it| self.resized.contains(it.as_str()))
     }
 
     pub(super) fn affect(&self, policy: &CiliumPolicy) -> bool {
