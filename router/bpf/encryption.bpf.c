@@ -11,6 +11,7 @@
 
 #include "compat.h"
 #include "encryption_maps.h"
+#include "encryption_queue.h"
 #include "encryption_vxlan.h"
 
 // A packet with more VLAN tags or IPv6 extension headers than this cannot be classified.
@@ -215,13 +216,16 @@ static __always_inline bool has_pod_data(struct __sk_buff *skb, const struct hea
 
 // Returns whether this host sends a packet to a NodePort or a hostPort of a peer. WireGuard's own
 // messages never count, whatever hostPort a pod declares.
-static __always_inline bool is_host_to_frontend(const struct headers *hdr)
+//
+// nftables SNATs a source that the peer would reject. Without that rule, the peer drops the packet.
+static __always_inline bool is_host_to_frontend(struct __sk_buff *skb, const struct headers *hdr)
 {
 	struct l4_addr to = { .address = hdr->daddr, .port = hdr->any_ports[1] };
 
 	to.protocol = hdr->protocol;
 	return required && hdr->sport != public_port && is_node_frontend(&to) &&
-	       is_own_address(&hdr->saddr);
+	       (is_own_address(&hdr->saddr) ||
+		(!is_forwarded(skb, hdr) && skb->priority != HOST_REPLY_PRIORITY));
 }
 
 // Returns whether a packet in `other_nics` is masqueraded, and for a process of the peer's host, such
@@ -303,6 +307,20 @@ static __always_inline bool send_from_vtep(struct __sk_buff *skb, const struct h
 	       !bpf_skb_store_bytes(skb, ETH_HLEN + 12, vtep.bytes + 12, 4, 0);
 }
 
+static __always_inline int pass_to_worker(struct __sk_buff *skb, const struct headers *hdr,
+					  bool overlay, __u32 tap)
+{
+	struct sender sender = { .address = hdr->saddr, .tap = tap };
+
+	if (overlay && hdr->udp_offset) {
+		read_inner_sender(skb, hdr->udp_offset + UDP_HLEN + VXLAN_HLEN, &sender);
+	} else {
+		sender.ingress_ifindex = skb->ingress_ifindex;
+		sender.is_tcp = hdr->protocol == IPPROTO_TCP;
+	}
+	return enqueue(skb, &sender);
+}
+
 // Egress of the underlay interface, and of those in `other_nics`.
 SEC("classifier")
 int viaduct_tc_encrypt(struct __sk_buff *skb)
@@ -331,7 +349,7 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	// A packet for another node's pod follows the default route if the overlay's routes are gone.
 	if (!overlay && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
 		return drop(skb, DROPPED_PLAINTEXT);
-	if (!overlay && !(device && (has_pod_data(skb, &hdr) || is_host_to_frontend(&hdr))))
+	if (!overlay && !(device && (has_pod_data(skb, &hdr) || is_host_to_frontend(skb, &hdr))))
 		return TC_ACT_UNSPEC;
 	if (!overlay && bpf_map_lookup_elem(&other_nics, &ifindex) && is_masqueraded_to_host(&hdr))
 		return TC_ACT_UNSPEC;
@@ -345,7 +363,7 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	if (standby_is_active(&since))
 		is_first_contact(&hdr.daddr, since);
 	else if (*device != kernel_device)
-		return bpf_redirect(*device, 0);
+		return pass_to_worker(skb, &hdr, overlay, *device);
 	count(SENT_TO_KERNEL, skb->gso_segs);
 	return bpf_redirect(kernel_device, 0);
 }

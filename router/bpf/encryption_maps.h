@@ -16,6 +16,9 @@
 #define MAX_VXLAN_PORTS 1024
 #define MAX_VXLAN_DEVICES 64
 #define MAX_OTHER_NICS 512
+// The priority of a host's reply to a client whose port equals a NodePort or a hostPort. nftables
+// sets it. Must match fib/src/ids.rs.
+#define HOST_REPLY_PRIORITY 0x76670000
 
 // Set by the loader.
 
@@ -78,6 +81,7 @@ enum counter {
 	DROPPED_PLAINTEXT,
 	SENT_PLAINTEXT,
 	SENT_TO_KERNEL,
+	DROPPED_QUEUE_FULL,
 	COUNTERS,
 };
 

@@ -8,8 +8,9 @@ use std::fs::File;
 use std::io;
 
 use crate::error::{RouterError, describe_os_error};
+use crate::rtnetlink::{ACKED, rtnetlink};
 use crate::tun::{open_queue, set_offloads};
-use crate::upcall::bring_up;
+use crate::upcall::{bring_up, message};
 
 /// The size of `struct virtio_net_hdr_v1`.
 const PLAIN_HEADER_LEN: u8 = 12;
@@ -18,6 +19,9 @@ const TUNNEL_HEADER_LEN: u8 = 24;
 const PLAIN_OFFLOADS: u32 = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
 /// `TUN_F_UDP_TUNNEL_GSO` and `TUN_F_UDP_TUNNEL_GSO_CSUM` of Linux 6.17.
 const TUNNEL_OFFLOADS: u32 = 0x80 | 0x100;
+/// The frames that the device queues: two rounds of `router/bpf/encryption_queue.h`, and the packets
+/// that overdraw them.
+const QUEUE_LEN: u32 = 20_480;
 
 /// A TAP device that is up. It disappears when its file is closed, however the process exits.
 #[derive(Debug)]
@@ -50,6 +54,9 @@ impl Tap {
             set_offloads(&file, PLAIN_HEADER_LEN, PLAIN_OFFLOADS)?;
         }
         let index = nix::net::if_::if_nametoindex(name)?;
+        message(libc::RTM_SETLINK, ACKED, index, 0)
+            .attribute(libc::IFLA_TXQLEN, &QUEUE_LEN.to_ne_bytes())
+            .send(&mut rtnetlink()?)?;
         bring_up(index)?;
         Ok(Self {
             file,

@@ -207,18 +207,16 @@ pub struct Flow {
 
 impl Flow {
     /// Sends a request of `lengths[0]` bytes, and waits for a reply of `lengths[1]` bytes. A UDP
-    /// request is repeated until the `timeout`, at growing intervals: many flows would otherwise keep
-    /// a slow node's queue full.
+    /// request is repeated until the `timeout`.
     pub fn exchange(&mut self, lengths: [usize; 2], timeout: Duration) -> io::Result<Reply> {
         self.number += 1;
         if self.transport == Transport::Tcp {
             return self.attempt(lengths, timeout);
         }
-        let began = Instant::now();
+        let deadline = Instant::now() + timeout;
         loop {
-            let interval = RETRANSMIT_INTERVAL.max(began.elapsed() / 3);
-            match self.attempt(lengths, interval.min(timeout)) {
-                Err(error) if began.elapsed() < timeout && is_loss(&error) => {}
+            match self.attempt(lengths, RETRANSMIT_INTERVAL.min(timeout)) {
+                Err(error) if Instant::now() < deadline && is_loss(&error) => {}
                 result => return result,
             }
         }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Mutex, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,6 @@ use crate::common::{SMALL, TestAgent, wait_for};
 
 /// How long an allowed message may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// With more, UDP retransmissions can fill the queue of an encryption worker, and starve TCP.
-const FLOWS_AT_ONCE: usize = 64;
 /// How long to wait for a reply that need not come.
 const BRIEF: Duration = Duration::from_millis(20);
 const DENIED_TAG: &str = "no";
@@ -157,7 +155,7 @@ impl Scenario {
         });
     }
 
-    /// Runs a check on all flows, and returns those that pass.
+    /// Runs a check on all flows at once, and returns those that pass.
     fn check(
         &mut self,
         probes: Vec<Probe>,
@@ -165,13 +163,7 @@ impl Scenario {
     ) -> Vec<Probe> {
         let (cluster, mut passed) = (&self.cluster, Vec::new());
         self.findings.checks += probes.len();
-        let waiting = Mutex::new(probes.into_iter());
-        let next = || waiting.lock().expect("no panic").next();
-        let results = concurrently(0..FLOWS_AT_ONCE, |_| {
-            let results = std::iter::from_fn(next).map(|mut it| (check(&mut it, cluster), it));
-            results.collect::<Vec<_>>()
-        });
-        for (outcome, probe) in results.into_iter().flatten() {
+        for (outcome, probe) in concurrently(probes, |mut it| (check(&mut it, cluster), it)) {
             match outcome {
                 Ok(()) => passed.push(probe),
                 Err((fault, detail)) => self.fail(fault, Some(probe.path), &detail),

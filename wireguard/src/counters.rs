@@ -15,6 +15,8 @@ pub enum Counter {
     Invalid,
     /// Dropped after decryption: the source address does not belong to the sending node.
     WrongSource,
+    /// Dropped: the socket's buffer was full, or the sender exceeded its share of it.
+    QueueFull,
     /// Dropped: the kernel did not take the packet, or passed one with inconsistent offloads.
     Io,
 }

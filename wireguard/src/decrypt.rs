@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use boringtun::noise::errors::WireGuardError;
@@ -12,6 +13,7 @@ use boringtun::noise::{Packet, Tunn, TunnResult};
 use crate::counters::{Counter, Counters};
 use crate::ecn::{self, NOT_ECT};
 use crate::encrypt::BUFFER_LEN;
+use crate::fairness::Shedder;
 use crate::key::PublicKey;
 use crate::offload::Coalescer;
 use crate::peers::{Peer, PeerTable};
@@ -93,16 +95,27 @@ impl Decryptor {
     }
 
     /// Handles the messages that wait at `socket`.
-    pub(crate) fn run(&mut self, socket: &UdpSocket, context: Context<'_>) {
+    pub(crate) fn run(
+        &mut self,
+        socket: &UdpSocket,
+        shedder: &mut Shedder<'_>,
+        context: Context<'_>,
+    ) {
         let mut write = |frame: &[u8], packets| context.write_frame(frame, packets);
+        let mut is_empty = false;
         for _ in 0..BATCHES_PER_ROUND {
             let Some(batch) = receive(socket, &mut self.messages) else {
+                is_empty = true;
                 break;
             };
             for message in self.messages[..batch.length].chunks(batch.datagram_len) {
                 let deliver = |packet: &mut [u8]| {
-                    ecn::decapsulate(batch.tos, packet);
-                    self.coalescer.push(packet, &mut write);
+                    if shedder.admits(packet) {
+                        ecn::decapsulate(batch.tos, packet);
+                        self.coalescer.push(packet, &mut write);
+                    } else {
+                        context.counters.add(Counter::QueueFull, 1);
+                    }
                 };
                 if let Err(reason) = handle(message, batch.from, &mut self.out, context, deliver) {
                     context.counters.add(reason, 1);
@@ -110,6 +123,7 @@ impl Decryptor {
             }
         }
         self.coalescer.flush(write);
+        shedder.measure(socket.as_fd(), is_empty, context.counters);
     }
 }
 

@@ -9,6 +9,7 @@ use viaduct_encap::ethernet;
 
 use crate::counters::{Counter, Counters};
 use crate::ecn::{self, NOT_ECT};
+use crate::fairness::Rounds;
 use crate::offload::{Offload, segment};
 use crate::peers::PeerTable;
 use crate::session::{DATA_OVERHEAD, MAX_HANDSHAKE_LEN};
@@ -89,6 +90,7 @@ impl Encryptor {
     pub(crate) fn run(
         &mut self,
         mut tap: &File,
+        rounds: &mut Rounds<'_>,
         sockets: &Sockets,
         table: &PeerTable,
         counters: &Counters,
@@ -97,6 +99,7 @@ impl Encryptor {
             let Ok(length) = tap.read(&mut self.frame) else {
                 break;
             };
+            rounds.observe(&self.frame[self.virtio_len..]);
             if let Err(reason) = self.encrypt_frame(length, sockets, table, counters) {
                 counters.add(reason, 1);
             }

@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::counters::{Counter, Counters};
+use crate::fairness::ReceivePressure;
 use crate::key::{PrivateKey, PublicKey};
 use crate::peers::{PeerConfig, PeerTable};
 use crate::session::{Identity, SessionStatus};
@@ -33,6 +34,8 @@ pub struct EngineOptions {
     pub interval: Duration,
     /// The heartbeat.
     pub heartbeat: Heartbeat,
+    /// Measures the workers' sockets.
+    pub pressure: ReceivePressure,
 }
 
 /// The running workers. Dropping this value stops them.
@@ -57,6 +60,7 @@ impl Engine {
                 rounds: Mutex::new(vec![Instant::now(); workers]),
                 interval: options.interval,
                 heartbeat: options.heartbeat,
+                pressure: options.pressure,
                 is_stopping: AtomicBool::new(false),
             }),
             threads: Vec::new(),

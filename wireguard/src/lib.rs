@@ -11,6 +11,7 @@ mod decrypt;
 mod ecn;
 mod encrypt;
 mod engine;
+mod fairness;
 mod key;
 mod offload;
 mod peers;
@@ -20,6 +21,7 @@ mod worker;
 
 pub use counters::Counter;
 pub use engine::{Engine, EngineOptions, Heartbeat};
+pub use fairness::ReceivePressure;
 pub use key::{InvalidKey, PrivateKey, PublicKey};
 pub use peers::PeerConfig;
 pub use session::SessionStatus;

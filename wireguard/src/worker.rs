@@ -11,6 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::counters::Counters;
 use crate::decrypt::{Context, Decryptor};
 use crate::encrypt::Encryptor;
+use crate::fairness::{ReceivePressure, Rounds, Shedder};
 use crate::offload::{PLAIN_HEADER_LEN, TUNNEL_HEADER_LEN};
 use crate::peers::PeerTable;
 use crate::session::MAX_HANDSHAKE_LEN;
@@ -20,12 +21,13 @@ use crate::socket::{Sockets, Sources};
 const HANDSHAKES_PER_ROUND: usize = 32;
 
 /// A worker's TAP device.
-#[derive(Debug)]
 pub struct TapQueue {
     /// The device's queue, in non-blocking mode and with a virtio header.
     pub file: File,
     /// Whether the virtio header has its tunnel fields.
     pub tunnel_gso: bool,
+    /// Starts the round with the given number, in which each sender gets a new share of the queue.
+    pub start_round: Box<dyn Fn(u32) + Send>,
 }
 
 /// The state that the workers share with each other and with the engine.
@@ -37,6 +39,7 @@ pub(crate) struct Shared {
     pub(crate) rounds: Mutex<Vec<Instant>>,
     pub(crate) interval: Duration,
     pub(crate) heartbeat: Box<dyn Fn(Duration) -> bool + Send + Sync>,
+    pub(crate) pressure: ReceivePressure,
     pub(crate) is_stopping: AtomicBool,
 }
 
@@ -78,6 +81,8 @@ pub(crate) fn run(
     };
     let mut encryptor = Encryptor::new(virtio_len);
     let mut decryptor = Decryptor::new(virtio_len, vxlan_ports);
+    let mut rounds = Rounds::new(&*tap.start_round);
+    let mut shedders = [(); 2].map(|()| Shedder::new(shared.pressure, vxlan_ports));
     let files = [tap.file.as_fd()]
         .into_iter()
         .chain(sockets.iter().map(AsFd::as_fd));
@@ -104,17 +109,21 @@ pub(crate) fn run(
         // The timers come first, so that a worker that was stalled encrypts with no expired key.
         if Instant::now() >= round_at {
             round_at = Instant::now() + shared.interval;
+            // The kernel may have lost the stamped frames.
+            if files[0].any() == Some(false) {
+                rounds.advance();
+            }
             shared.beat(index);
             run_timers(context, index, shared.counters.len());
         }
         match files[0].revents() {
             Some(events) if events.contains(PollFlags::POLLERR) => return,
             Some(events) if events.is_empty() => {}
-            _ => encryptor.run(context.tap, sockets, &table, context.counters),
+            _ => encryptor.run(context.tap, &mut rounds, sockets, &table, context.counters),
         }
-        for (socket, file) in sockets.iter().zip(&files[1..]) {
+        for ((socket, file), shedder) in sockets.iter().zip(&files[1..]).zip(&mut shedders) {
             if file.any().unwrap_or(true) {
-                decryptor.run(socket, context);
+                decryptor.run(socket, shedder, context);
             }
         }
     }

@@ -80,7 +80,11 @@ impl Datapath {
                 } = Tap::create()?;
                 steering.attach_tap(index)?;
                 devices.push(index);
-                taps.push(TapQueue { file, tunnel_gso });
+                taps.push(TapQueue {
+                    file,
+                    tunnel_gso,
+                    start_round: steering.round_starter(index),
+                });
             }
             let (heartbeat, timeout) = (steering.heartbeat(), config.workers.heartbeat_timeout);
             let engine = Engine::start(EngineOptions {
@@ -88,6 +92,7 @@ impl Datapath {
                 port,
                 taps,
                 vxlan_ports,
+                pressure: viaduct_router::receive_pressure,
                 interval: MAX_BEAT_INTERVAL.min(timeout / 5),
                 heartbeat: Box::new(move |age| {
                     let took_back =

@@ -2,6 +2,7 @@
 //! `router/bpf/encryption_maps.h`.
 
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, SchedClassifier, SkLookup};
@@ -11,6 +12,7 @@ use viaduct_fib::{DECRYPTED_MARK, DECRYPTED_PRIORITY, DSR_MAC};
 use viaduct_ir::{Frontend, Protocol};
 
 use super::dsr::SourcePrefixKey;
+use super::gauges::{LruGauges, MapGauge};
 use super::libbpf::SharedMaps;
 use super::maps::{BpfMap, MirroredHash, RepairMap};
 use super::mirror::MapOps;
@@ -99,12 +101,35 @@ pub(crate) struct UnderlayEntry {
 }
 bpf_struct! { UnderlayEntry = underlay { ifindex, mac, zero, addresses } }
 
+/// `struct queue_usage`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct QueueUsage {
+    round: u32,
+    slots: u32,
+}
+bpf_struct! { QueueUsage = queue_usage { round, slots } }
+
+/// The map that holds the current round of each TAP device's queue. Clones share it.
+#[derive(Clone)]
+pub(crate) struct QueueMap(Arc<Mutex<BpfMap<u32, QueueUsage>>>);
+
+impl QueueMap {
+    pub(crate) fn start_round(&self, tap: u32, round: u32) {
+        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // After a failure the queue runs empty, and the worker starts another round.
+        let _ = map.put(&tap, &QueueUsage { round, slots: 0 });
+    }
+}
+
 /// The loaded encryption programs and their maps.
 pub(crate) struct EncryptionPrograms {
     ebpf: Ebpf,
+    _gauges: LruGauges,
     /// The netfilter program, if encryption is required, until it is taken to be attached.
     pub(crate) confinement: Option<Object>,
     underlay: BpfMap<u32, UnderlayEntry>,
+    pub(crate) queues: QueueMap,
     pub(crate) peers: MirroredHash<[u8; 16], u32>,
     pub(crate) pod_prefixes: MirroredHash<SourcePrefixKey, u32>,
     pub(crate) destinations: MirroredHash<DestinationKey, u32>,
@@ -172,14 +197,17 @@ impl EncryptionPrograms {
         let counters = counters.ok_or_else(|| cannot_load(&ProgramError::NotLoaded))?;
         let counters = PerCpuArray::try_from(counters).map_err(|e| cannot_load(&e))?;
         let deadline = DeadlineMap(BpfMap::from_ebpf(&mut ebpf, "deadline")?);
+        let queues = BpfMap::from_ebpf(&mut ebpf, "queues")?;
         let programs = Self {
+            queues: QueueMap(Arc::new(Mutex::new(queues))),
             underlay: BpfMap::from_ebpf(&mut ebpf, "underlay")?,
-            peers: MirroredHash::from_ebpf(&mut ebpf, "peers")?,
-            pod_prefixes: MirroredHash::from_ebpf(&mut ebpf, "pod_prefixes")?,
-            destinations: MirroredHash::from_ebpf(&mut ebpf, "destinations")?,
-            other_nics: MirroredHash::from_ebpf(&mut ebpf, "other_nics")?,
-            vxlan_devices: MirroredHash::from_ebpf(&mut ebpf, "vxlan_devices")?,
-            vxlan_ports: MirroredHash::from_ebpf(&mut ebpf, "vxlan_ports")?,
+            _gauges: MapGauge::of_lru_maps(&ebpf, "encryption"),
+            peers: MirroredHash::from_ebpf(&mut ebpf, "encryption/peers")?,
+            pod_prefixes: MirroredHash::from_ebpf(&mut ebpf, "encryption/pod_prefixes")?,
+            destinations: MirroredHash::from_ebpf(&mut ebpf, "encryption/destinations")?,
+            other_nics: MirroredHash::from_ebpf(&mut ebpf, "encryption/other_nics")?,
+            vxlan_devices: MirroredHash::from_ebpf(&mut ebpf, "encryption/vxlan_devices")?,
+            vxlan_ports: MirroredHash::from_ebpf(&mut ebpf, "encryption/vxlan_ports")?,
             confinement,
             ebpf,
         };

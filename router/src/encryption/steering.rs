@@ -141,6 +141,11 @@ impl SteeringCounters {
     pub fn sent_to_kernel(&self) -> u64 {
         self.0.get(3)
     }
+
+    /// Returns the number of packets that exceeded their sender's share of a worker's queue.
+    pub fn dropped_queue_full(&self) -> u64 {
+        self.0.get(4)
+    }
 }
 
 /// The encryption programs. They stay attached to the underlay when this value is dropped.
@@ -186,6 +191,13 @@ impl EncryptionSteering {
     /// Returns the heartbeat that the workers must renew.
     pub fn heartbeat(&self) -> EncryptionHeartbeat {
         self.heartbeat.clone()
+    }
+
+    /// Returns the function with which the worker of the TAP device `index` starts a round of its
+    /// queue (`router/bpf/encryption_queue.h`).
+    pub fn round_starter(&self, index: u32) -> Box<dyn Fn(u32) + Send> {
+        let queues = self.programs.queues.clone();
+        Box::new(move |round| queues.start_round(index, round))
     }
 
     /// Returns a handle to the packet counters.

@@ -23,7 +23,7 @@ pub use self::ethtool::{DeviceDriverInfo, device_driver_info};
 pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};
 pub(crate) use self::memory::zeroed_on_demand;
 pub(crate) use self::socket::send_frame;
-pub use self::socket::{netns_cookie, set_tcp_md5_key};
+pub use self::socket::{netns_cookie, receive_pressure, set_tcp_md5_key};
 
 pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 {

@@ -63,6 +63,32 @@ pub fn netns_cookie() -> io::Result<u64> {
     Ok(cookie)
 }
 
+/// Returns whether a socket's receive buffer is over half full, and how many packets the socket has
+/// dropped (`SO_MEMINFO`).
+///
+/// # Errors
+///
+/// Fails if the descriptor is not a socket.
+pub fn receive_pressure(socket: BorrowedFd<'_>) -> io::Result<(bool, u32)> {
+    /// From `include/uapi/asm-generic/socket.h`.
+    const SO_MEMINFO: libc::c_int = 55;
+    let mut info = [0_u32; 9];
+    let mut length = libc::socklen_t::try_from(size_of_val(&info)).map_err(io::Error::other)?;
+    // SAFETY: getsockopt(2) writes at most `length` bytes to `info`, which has that size, and
+    // updates `length`. The descriptor is borrowed, so it is open.
+    check(unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            SO_MEMINFO,
+            info.as_mut_ptr().cast(),
+            &raw mut length,
+        )
+    })?;
+    let [used, capacity, .., drops] = info;
+    Ok((used > capacity / 2, drops))
+}
+
 /// Makes a TCP socket sign and verify its segments to and from `peer` with `key` (RFC 2385).
 ///
 /// # Errors

@@ -39,10 +39,12 @@ fn start(node: u8, peer: u8) -> Result<(Engine, UnixDatagram)> {
         taps: vec![TapQueue {
             file: OwnedFd::from(tap).into(),
             tunnel_gso: true,
+            start_round: Box::new(|_| ()),
         }],
         vxlan_ports: vec![VXLAN_PORT],
         interval: Duration::from_millis(250),
         heartbeat: Box::new(|_| false),
+        pressure: |_| Ok((false, 0)),
     })?;
     engine.set_peers(&[PeerConfig {
         public_key: PrivateKey::from_bytes([peer; 32]).public_key(),
