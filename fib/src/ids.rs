@@ -86,6 +86,10 @@ pub const DECRYPTED_MARK: u32 = 0x7664_000a;
 /// The `skb->priority` of a decrypted VXLAN packet, until it reaches the kernel's VXLAN device.
 pub const DECRYPTED_PRIORITY: u32 = 0x7666_0000;
 
+/// The `skb->priority` of a host's reply to another node's port that is also a NodePort or a
+/// `hostPort`. It needs no encryption. Must match `router/bpf/encryption_maps.h`.
+pub const HOST_REPLY_PRIORITY: u32 = 0x7667_0000;
+
 /// The mark with which an eBPF program passes a TCP or UDP packet between pods to the kernel
 /// (`router/bpf/flow_marks.h`). The next three bits may be added to it.
 pub const FLOW_MARK: u32 = 0x7666_0000;

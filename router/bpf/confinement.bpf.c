@@ -35,6 +35,10 @@ struct net_device {
 	int ifindex;
 };
 
+struct sk_buff {
+	__u32 priority;
+};
+
 struct nf_hook_state {
 	__u8 pf;
 	struct net_device *out;
@@ -92,6 +96,11 @@ static __always_inline bool is_vxlan_socket(const struct sock *sk)
 	       is_vxlan_port(sk->__sk_common.skc_num);
 }
 
+static __always_inline bool is_host_request(const struct bpf_nf_ctx *ctx)
+{
+	return ctx->state->sk && ((const struct sk_buff *)ctx->skb)->priority != HOST_REPLY_PRIORITY;
+}
+
 static __always_inline bool evades_encryption(const struct bpf_nf_ctx *ctx)
 {
 	struct destination_key key = { .bits = 8 * sizeof(key.to) };
@@ -127,7 +136,8 @@ static __always_inline bool evades_encryption(const struct bpf_nf_ctx *ctx)
 		return false;
 	if (from_pod && (*destination == DESTINATION_VTEP || !key.to.protocol))
 		return true;
-	return (from_pod || is_own_address(&saddr)) && is_node_frontend(&key.to);
+	return (from_pod || is_own_address(&saddr) || is_host_request(ctx)) &&
+	       is_node_frontend(&key.to);
 }
 
 SEC("netfilter")

@@ -1,6 +1,8 @@
 //! Tests of WireGuard between nodes. A `Wire` at the switch lists whatever else the nodes exchange.
 
 mod confinement;
+mod fairness;
+mod host_clients;
 mod kernel;
 mod operations;
 mod plaintext;

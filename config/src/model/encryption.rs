@@ -20,6 +20,8 @@ pub struct EncryptionConfig {
     pub port: u16,
     /// The absolute path of the directory for this node's private key.
     pub state: PathBuf,
+    /// The port numbers that count as hostPorts on all nodes.
+    pub host_ports: Vec<u16>,
     /// The configured public keys, each with the VTEP address of its node.
     pub peers: Vec<(IpAddr, [u8; 32])>,
 }

@@ -35,6 +35,9 @@ pub(super) fn encryption(
         engine: choice(raw.engine.as_ref(), "engine", &engines, problems),
         port: port.unwrap_or(DEFAULT_ENCRYPTION_PORT),
         state: absolute_path(raw.state.as_ref(), "/var/lib/viaduct".into(), problems),
+        host_ports: (raw.host_ports.iter().flat_map(Spanned::get_ref))
+            .filter_map(|it| number(Some(it), "host_ports", &(1..=u16::MAX), problems))
+            .collect(),
         peers: peers(&raw.peers, problems),
     };
     for conflict in conflicts(config) {

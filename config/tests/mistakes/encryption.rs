@@ -30,6 +30,7 @@ fn invalid_values_are_reported() {
         ("mode = 'strict'", "optional, required"),
         ("engine = 'go'", "kernel, workers"),
         ("port = 65535", "port"),
+        ("host_ports = [80, 0]", "host_ports"),
         ("port = 4789", "UDP port 4789, which VXLAN uses"),
         ("port = 8471", "UDP port 8472, which VXLAN uses"),
         ("state = 'keys'", "absolute"),

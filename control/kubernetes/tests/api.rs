@@ -417,6 +417,7 @@ fn api_server_and_manifests_give_the_same_state() {
         mac: [2, 0, 0, 0, 0, 1],
         mac6: [2, 0, 0, 0, 0, 1],
         wireguard_key: None,
+        host_ports: Vec::new(),
         snat_to_gateway: false,
     };
     for network in [Err("no underlay".to_owned()), Ok(())] {

@@ -24,6 +24,9 @@ pub struct Vtep {
     /// The node's WireGuard public key in Base64, if the node encrypts. It is not validated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard_key: Option<String>,
+    /// The node's hostPorts without a Pod object, as unvalidated ranges like `tcp-80-81`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<String>,
     /// Whether the node SNATs external clients to its [`viaduct_ir::gateway_address`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snat_to_gateway: bool,
@@ -48,6 +51,8 @@ struct VtepAnnotation {
     mac6: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wireguard_key: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    host_ports: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     snat_to_gateway: bool,
 }
@@ -71,6 +76,7 @@ impl Vtep {
             mac: format_mac(self.mac),
             mac6: (self.mac6 != self.mac).then(|| format_mac(self.mac6)),
             wireguard_key: self.wireguard_key.clone(),
+            host_ports: self.host_ports.clone(),
             snat_to_gateway: self.snat_to_gateway,
         };
         serde_json::to_string(&written).expect("it has no maps with other keys than text")
@@ -153,6 +159,7 @@ fn parse_viaduct_annotation(text: &str) -> Result<Vtep, String> {
         vni: written.vni,
         port: written.port,
         wireguard_key: written.wireguard_key,
+        host_ports: written.host_ports,
         snat_to_gateway: written.snat_to_gateway,
     })
 }
@@ -188,6 +195,7 @@ fn parse_flannel_annotations(annotations: &Annotations) -> Result<Option<Vtep>, 
         mac: first,
         mac6: v6.map_or(first, |(_, _, mac)| mac),
         wireguard_key: None,
+        host_ports: Vec::new(),
         snat_to_gateway: false,
     }))
 }
@@ -260,6 +268,7 @@ mod tests {
             mac: [2, 0, 0, 0, 0, 1],
             mac6: [2, 0, 0, 0, 0, 0xfe],
             wireguard_key: None,
+            host_ports: Vec::new(),
             snat_to_gateway: false,
         }
     }

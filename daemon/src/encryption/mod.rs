@@ -4,6 +4,7 @@
 //! `datapath`. It starts before anything can send VXLAN, and is removed after everything that can.
 
 mod datapath;
+mod host_ports;
 mod kernel;
 pub(crate) mod key_file;
 mod plan;
@@ -19,9 +20,12 @@ use anyhow::Context;
 use nix::net::if_::if_nametoindex;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use viaduct_agent::{AgentOptions, AgentStatus, EncryptingInterface, StatusHandle};
+use viaduct_agent::{
+    AgentHandle, AgentOptions, AgentStatus, EncryptingInterface, PeerFrontends, StatusHandle,
+};
 use viaduct_config::Config;
 use viaduct_gossip::GossipNodes;
+use viaduct_model::Cluster;
 use viaduct_netlink::{Kernel, LinkInfo};
 use viaduct_router::{EncryptionHeartbeat, remove_encryption};
 use viaduct_wireguard::PublicKey;
@@ -30,6 +34,7 @@ use self::datapath::Datapath;
 pub(crate) use self::plan::PlanInputs;
 pub(crate) use self::status::EncryptionStatus;
 use crate::orchestrator::StateSnapshot;
+use crate::state::desired::DesiredState;
 use crate::util::watch::wait_for_change;
 
 /// The interval at which the datapath is repaired and its state is read.
@@ -47,6 +52,14 @@ pub fn public_key(config: &Config) -> anyhow::Result<String> {
 
 const NOT_CONFIGURED: &str = "this node's configuration has no [encryption]";
 
+/// The information that other nodes need to encrypt their packets for this one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Advertisement {
+    pub(crate) key: PublicKey,
+    /// The hostPorts without a Pod object, in the format of [`host_ports`].
+    pub(crate) host_ports: Vec<String>,
+}
+
 /// Owns the node's encryption. Clones share it. Without `[encryption]`, it only removes what a
 /// previous agent left.
 #[derive(Clone)]
@@ -55,10 +68,11 @@ pub(crate) struct EncryptionManager(Arc<Shared>);
 struct Shared {
     pins: PathBuf,
     key_path: Option<PathBuf>,
-    /// The key that the node advertises.
-    public_key: watch::Sender<Option<PublicKey>>,
+    advertisement: watch::Sender<Option<Advertisement>>,
     status: watch::Sender<Option<Arc<EncryptionStatus>>>,
     interface: EncryptingInterface,
+    frontends: PeerFrontends,
+    frontends_changed: Notify,
     resumed: Arc<Notify>,
     heartbeat: OnceLock<EncryptionHeartbeat>,
     datapath: Mutex<Option<Datapath>>,
@@ -88,18 +102,45 @@ impl EncryptionManager {
         Ok(Self(Arc::new(Shared {
             pins: config.runtime.pin_directory(&config.node.name),
             key_path,
-            public_key: watch::Sender::new(key.map(|it| it.public_key())),
+            advertisement: watch::Sender::new(key.map(|it| Advertisement {
+                key: it.public_key(),
+                host_ports: Vec::new(),
+            })),
             status: watch::Sender::new(None),
             interface: EncryptingInterface::default(),
+            frontends: PeerFrontends::default(),
+            frontends_changed: Notify::new(),
             resumed: Arc::default(),
             heartbeat: OnceLock::new(),
             datapath: Mutex::new(None),
         })))
     }
 
-    /// Returns a receiver of the node's public key, which is `None` without encryption.
-    pub(crate) fn public_keys(&self) -> watch::Receiver<Option<PublicKey>> {
-        self.0.public_key.subscribe()
+    /// Returns a receiver of the node's advertisement, which is `None` without encryption.
+    pub(crate) fn advertisements(&self) -> watch::Receiver<Option<Advertisement>> {
+        self.0.advertisement.subscribe()
+    }
+
+    /// Returns the advertisement before the datapath has started. It has the recovered containers'
+    /// hostPorts, so that a restart does not withdraw them.
+    pub(crate) fn first_advertisement(
+        &self,
+        desired: &DesiredState,
+        cluster: Option<&Cluster>,
+    ) -> Option<Advertisement> {
+        let key = self.0.advertisement.borrow().as_ref()?.key;
+        let host_ports = host_ports::encode(&host_ports::undeclared(desired, cluster));
+        Some(Advertisement { key, host_ports })
+    }
+
+    fn advertise(&self, datapath: &Datapath) {
+        let new = Some(Advertisement {
+            key: datapath.public_key,
+            host_ports: datapath.plan.advertised_host_ports.clone(),
+        });
+        if *self.0.advertisement.borrow() != new {
+            self.0.advertisement.send_replace(new);
+        }
     }
 
     /// Returns the latest state, or `None` without encryption.
@@ -134,6 +175,7 @@ impl EncryptionManager {
         *self.datapath() = Some(datapath);
         if let Some(encryption) = &mut options.underlay.encryption {
             encryption.interface = self.0.interface.clone();
+            encryption.frontends = self.0.frontends.clone();
         }
         let underlay = Kernel::open()?.link_by_name(&options.underlay.name).await;
         self.apply(&Pass {
@@ -171,6 +213,11 @@ impl EncryptionManager {
         }
         if let Some(inputs) = &pass.inputs {
             datapath.update(inputs);
+            self.advertise(datapath);
+            let (plan, frontends) = (&datapath.plan, &self.0.frontends);
+            if frontends.set(&plan.own_addresses, &plan.node_ports, plan.peer_frontends()) {
+                self.0.frontends_changed.notify_one();
+            }
         }
         let mut errors = Vec::new();
         if let Some(underlay) = &pass.underlay {
@@ -206,7 +253,7 @@ impl EncryptionManager {
         &self,
         mut states: watch::Receiver<StateSnapshot>,
         mut gossip: Option<watch::Receiver<GossipNodes>>,
-        mut agent: StatusHandle,
+        (mut agent, reconciler): (StatusHandle, AgentHandle),
         kernel: &Kernel,
     ) -> String {
         if self.0.key_path.is_none() {
@@ -219,6 +266,11 @@ impl EncryptionManager {
             let (is_due, resumed) = tokio::select! {
                 biased;
                 () = self.0.resumed.notified() => (true, true),
+                () = self.0.frontends_changed.notified() => {
+                    // This fails only if the agent is exiting.
+                    let _ = reconciler.sync_rules().await;
+                    continue;
+                }
                 _ = resync.tick() => (true, false),
                 () = wait_for_change(Some(&mut states)) => (false, false),
                 () = wait_for_change(gossip.as_mut()) => (false, false),
@@ -272,7 +324,7 @@ impl EncryptionManager {
                 .zip(this.0.key_path.as_ref())
                 .context(NOT_CONFIGURED)?;
             datapath.set_key(key_file::generate(path)?)?;
-            this.0.public_key.send_replace(Some(datapath.public_key));
+            this.advertise(datapath);
             tracing::info!(public_key = %datapath.public_key, "the WireGuard key was replaced");
             Ok(datapath.public_key)
         });

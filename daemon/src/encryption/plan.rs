@@ -10,9 +10,10 @@ use viaduct_agent::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
 use viaduct_config::{Config, EncryptionConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_ir::{Frontend, Protocol, Services, changes};
-use viaduct_model::{Cluster, Pod};
+use viaduct_model::{Cluster, HostPort};
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
+use super::host_ports::{self, PROTOCOLS, Ports};
 use crate::gossip::wireguard_key;
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
@@ -100,6 +101,19 @@ impl PlanInputs {
         node.map_or(&[], |it| it.ips().primary)
     }
 
+    /// Returns the hostPorts that a node advertises by gossip or in its annotation.
+    fn advertised_host_ports(&self, name: &str) -> Ports {
+        let node = self.cluster.as_ref().and_then(|it| it.nodes.get(name));
+        let vtep = node.and_then(|it| it.vtep.as_ref());
+        let mut ports = host_ports::decode(vtep.into_iter().flat_map(|it| &it.host_ports));
+        if let Some(node) = self.gossip.as_ref().and_then(|it| it.get(name)) {
+            ports.extend(host_ports::decode(&wireguard_key::host_ports(
+                node.record.networks(),
+            )));
+        }
+        ports
+    }
+
     /// Returns the key that comes from the same source as a route.
     fn advertised_key(&self, origin: &RouteOrigin) -> Result<PublicKey, String> {
         let missing = || "it advertises no key".to_owned();
@@ -160,6 +174,10 @@ pub(super) struct Plan {
     pub(super) node_ports: Vec<(Protocol, u16)>,
     /// The hostPorts of all nodes' pods.
     pub(super) host_ports: Vec<Frontend>,
+    /// The hostPorts that this node advertises.
+    pub(super) advertised_host_ports: Vec<String>,
+    /// This node's hostPorts that some other nodes cannot learn.
+    pub(super) unknown_host_ports: Vec<u16>,
 }
 
 impl Plan {
@@ -198,7 +216,12 @@ impl Plan {
         if let Some(cluster) = &inputs.cluster {
             let own = cluster.nodes.get(&config.node.name).into_iter();
             plan.own_addresses = own.flat_map(|it| it.ips().in_cluster()).collect();
-            plan.add_host_ports(cluster.pods.values().map(|it| &**it), &config.node.name);
+            let pods = cluster.pods.values();
+            let ports = pods.filter_map(|it| Some((it.node.as_deref()?, &it.host_ports[..])));
+            plan.add_host_ports(ports, &config.node.name);
+        }
+        if let Some(encryption) = &config.encryption {
+            plan.add_undeclared_host_ports(inputs, encryption);
         }
         // The orchestrator's first snapshot has no Services yet.
         if config.services && inputs.services.is_none() {
@@ -220,22 +243,69 @@ impl Plan {
         self.cluster_ips = cluster_ips.into_iter().copied().collect();
     }
 
-    fn add_host_ports<'a>(&mut self, pods: impl Iterator<Item = &'a Pod>, own_name: &str) {
+    /// Adds the hostPorts that have no Pod object.
+    fn add_undeclared_host_ports(&mut self, inputs: &PlanInputs, encryption: &EncryptionConfig) {
+        let (own_name, listed) = (&inputs.desired.config().node.name, &encryption.host_ports);
+        let own = host_ports::undeclared(&inputs.desired, inputs.cluster.as_deref());
+        self.advertised_host_ports = host_ports::encode(&own);
+        let mut known = host_ports::decode(&self.advertised_host_ports);
+        // A node whose key is configured receives no advertisements, and manifests have none.
+        let config = inputs.desired.config();
+        if !encryption.peers.is_empty() || (config.gossip.is_none() && !config.has_api_servers()) {
+            known.clear();
+        }
+        let unknown = own.difference(&known).map(|it| it.1);
+        let unknown: BTreeSet<_> = unknown.filter(|it| !listed.contains(it)).collect();
+        self.unknown_host_ports = unknown.into_iter().collect();
+        (self.node_ports).extend(
+            listed
+                .iter()
+                .flat_map(|port| PROTOCOLS.map(|it| (it, *port))),
+        );
+
+        let peers = self
+            .nodes
+            .keys()
+            .map(|it| (it, inputs.advertised_host_ports(it)));
+        let all = [(own_name, own)].into_iter().chain(peers);
+        let all = all.filter(|it| !it.1.is_empty()).map(|(name, ports)| {
+            let ports = ports.into_iter().map(|(protocol, port)| HostPort {
+                address: None,
+                protocol,
+                port,
+            });
+            (name.clone(), ports.collect())
+        });
+        let all: Vec<(String, Vec<_>)> = all.collect();
+        self.add_host_ports(all.iter().map(|it| (&*it.0, &*it.1)), own_name);
+    }
+
+    /// Returns the frontends on the other nodes' addresses, apart from NodePorts.
+    pub(super) fn peer_frontends(&self) -> impl Iterator<Item = Frontend> {
+        let nodes: BTreeSet<_> = self.nodes.values().flat_map(|it| &it.addresses).collect();
+        let all = self.frontends.iter().chain(&self.host_ports).copied();
+        all.filter(move |it| nodes.contains(&it.address))
+    }
+
+    /// Adds lists of hostPorts, each with the name of its node.
+    fn add_host_ports<'a>(
+        &mut self,
+        lists: impl Iterator<Item = (&'a str, &'a [HostPort])>,
+        own_name: &str,
+    ) {
         let own: BTreeSet<_> = self.own_addresses.iter().copied().collect();
         let mut everywhere = BTreeSet::new();
-        for pod in pods.filter(|it| !it.host_ports.is_empty()) {
-            let name = pod.node.as_deref().unwrap_or_default();
+        for (name, ports) in lists.filter(|it| !it.1.is_empty()) {
             let of_peer = self.nodes.get(name).map(|it| &it.addresses);
             let Some(addresses) = of_peer.or((name == own_name).then_some(&own)) else {
                 continue;
             };
-            if self.host_ports.len() + pod.host_ports.len() * addresses.len() > MAX_HOST_PORTS {
-                everywhere.extend(pod.host_ports.iter().map(|it| (it.protocol, it.port)));
+            if self.host_ports.len() + ports.len() * addresses.len() > MAX_HOST_PORTS {
+                everywhere.extend(ports.iter().map(|it| (it.protocol, it.port)));
                 continue;
             }
             for &address in addresses {
-                let ports = pod
-                    .host_ports
+                let ports = ports
                     .iter()
                     .filter(|it| it.address.is_none_or(|it| it == address));
                 self.host_ports.extend(ports.map(|it| Frontend {
@@ -340,22 +410,20 @@ mod tests {
 
     #[test]
     fn excess_host_ports_count_as_open_on_all_nodes() {
-        let pod = |ports: std::ops::Range<u16>| Pod {
-            node: Some("a".into()),
-            host_ports: (ports.map(|port| viaduct_model::HostPort {
+        let pod = |ports: std::ops::Range<u16>| -> Vec<_> {
+            (ports.map(|port| HostPort {
                 address: None,
                 protocol: Protocol::Tcp,
                 port,
             }))
-            .collect(),
-            ..Pod::default()
+            .collect()
         };
         let mut plan = Plan {
             own_addresses: vec![[192, 0, 2, 1].into(), [198, 51, 100, 1].into()],
             ..Plan::default()
         };
         let pods = [pod(10_000..50_000), pod(10_000..50_000), pod(80..81)];
-        plan.add_host_ports(pods.iter(), "a");
+        plan.add_host_ports(pods.iter().map(|it| ("a", &it[..])), "a");
         assert_eq!((plan.node_ports.len(), plan.host_ports.len()), (40_000, 2));
     }
 

@@ -17,6 +17,8 @@ pub(crate) struct EncryptionStatus {
     pub(crate) nodes: BTreeMap<String, NodeStatus>,
     /// The failures that keep this node from encrypting as configured.
     pub(crate) faults: Vec<String>,
+    /// This node's hostPorts that some other nodes cannot learn.
+    pub(crate) unknown_host_ports: Vec<u16>,
 }
 
 /// The encryption of the traffic to one node.
@@ -67,6 +69,7 @@ impl EncryptionStatus {
             summary: summary(datapath),
             nodes: nodes.collect(),
             faults,
+            unknown_host_ports: datapath.plan.unknown_host_ports.clone(),
         }
     }
 }
@@ -111,6 +114,10 @@ fn summary(datapath: &Datapath) -> Encryption {
             ("no-session", total(Counter::NoSession)),
             ("invalid-message", total(Counter::Invalid)),
             ("wrong-source", total(Counter::WrongSource)),
+            (
+                "queue-full",
+                programs.dropped_queue_full() + total(Counter::QueueFull),
+            ),
             ("io-error", total(Counter::Io)),
         ]),
     }

@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use viaduct_agent::UnderlayAddresses;
 use viaduct_config::Config;
 use viaduct_gossip::{Announcement, GossipHandle, NetworkPart, PodGroup};
-use viaduct_wireguard::PublicKey;
 
 use super::peers;
+use crate::encryption::Advertisement;
 
 /// The error message that is returned for requests made after the gossip task has exited.
 pub(crate) const GOSSIP_STOPPED: &str = "gossip has stopped";
@@ -30,8 +30,8 @@ pub(crate) struct NodeAdvertiser {
     /// This node's leases of load-balancer IPs. The node's gossip record has one part for each
     /// network, and the leases are encoded as one more such part.
     leases: Option<NetworkPart>,
-    /// This node's WireGuard key. After a change, the node must be announced again.
-    pub(crate) wireguard_key: watch::Receiver<Option<PublicKey>>,
+    /// This node's WireGuard key and hostPorts. After a change, the node must be announced again.
+    pub(crate) wireguard_key: watch::Receiver<Option<Advertisement>>,
 }
 
 impl NodeAdvertiser {
@@ -40,7 +40,7 @@ impl NodeAdvertiser {
     pub(crate) fn new(
         gossip: Option<GossipHandle>,
         own: UnderlayAddresses,
-        wireguard_key: watch::Receiver<Option<PublicKey>>,
+        wireguard_key: watch::Receiver<Option<Advertisement>>,
     ) -> Self {
         Self {
             gossip,
@@ -68,7 +68,7 @@ impl NodeAdvertiser {
         let (Some(handle), Some(gossip)) = (&self.gossip, &config.gossip) else {
             return Ok(());
         };
-        let key = *self.wireguard_key.borrow();
+        let key = self.wireguard_key.borrow().clone();
         // A node without an address is announced once it has one.
         let Some(mut announcement) =
             peers::build_announcement(config, gossip, self.own, self.gossip_address, key)?

@@ -12,10 +12,10 @@ use viaduct_gossip::{
     SwimTimings, update_claim_timestamps,
 };
 use viaduct_model::Cluster;
-use viaduct_wireguard::PublicKey;
 
 use super::trust::{load_certificate, trust_policy};
 use super::wireguard_key;
+use crate::encryption::Advertisement;
 
 /// The maximum number of Kubernetes Node objects whose addresses are used as gossip seed peers.
 const MAX_SEED_PEERS: usize = 16;
@@ -25,7 +25,7 @@ const MAX_SEED_PEERS: usize = 16;
 pub(crate) fn start(
     config: &Config,
     own: UnderlayAddresses,
-    wireguard_key: Option<PublicKey>,
+    wireguard_key: Option<Advertisement>,
     cluster: Option<&Cluster>,
     pods: Option<Vec<PodGroup>>,
 ) -> anyhow::Result<Option<Gossip>> {
@@ -111,7 +111,7 @@ pub(crate) fn build_announcement(
     gossip: &GossipConfig,
     own: UnderlayAddresses,
     gossip_address: Option<IpAddr>,
-    key: Option<PublicKey>,
+    key: Option<Advertisement>,
 ) -> anyhow::Result<Option<Announcement>> {
     let vteps: Vec<_> = own.iter().collect();
     let first = match gossip_address {

@@ -2,6 +2,10 @@
 //!
 //! The key is the name in the only delegation of a placeholder network, in lower-case Base32. Nodes
 //! ignore networks that they do not have, so every release accepts and relays such a record.
+//!
+//! Each moved IPv6 address of that network is the text of a range of hostPorts, padded with spaces.
+
+use std::net::IpAddr;
 
 use data_encoding::BASE32_NOPAD;
 use ipnet::IpNet;
@@ -9,14 +13,20 @@ use viaduct_config::WIREGUARD_KEY_VNI;
 use viaduct_gossip::{Delegation, NetworkPart};
 use viaduct_wireguard::PublicKey;
 
-pub(crate) fn encode(key: PublicKey) -> NetworkPart {
+use crate::encryption::Advertisement;
+
+pub(crate) fn encode(Advertisement { key, host_ports }: Advertisement) -> NetworkPart {
+    let ranges = host_ports.into_iter().filter_map(|text| {
+        let bytes = <[u8; 16]>::try_from(format!("{text:16}").as_bytes()).ok()?;
+        Some(IpNet::from(IpAddr::from(bytes)))
+    });
     NetworkPart {
         vni: WIREGUARD_KEY_VNI,
         port: 0,
         mac: [0; 6],
         mac6: [0; 6],
         prefixes: Vec::new(),
-        moved: Vec::new(),
+        moved: ranges.collect(),
         delegated: vec![Delegation {
             prefix: IpNet::default(),
             to: BASE32_NOPAD.encode(&key.0).to_ascii_lowercase(),
@@ -32,6 +42,18 @@ pub(crate) fn decode(networks: &[NetworkPart]) -> Option<PublicKey> {
     bytes.try_into().ok().map(PublicKey)
 }
 
+/// Finds the ranges of hostPorts among the networks of a node's record.
+pub(crate) fn host_ports(networks: &[NetworkPart]) -> Vec<String> {
+    let networks = networks.iter().filter(|it| it.vni == WIREGUARD_KEY_VNI);
+    let ranges = networks
+        .flat_map(|it| &it.moved)
+        .filter_map(|it| match it.addr() {
+            IpAddr::V6(it) => String::from_utf8(it.octets().trim_ascii_end().to_vec()).ok(),
+            IpAddr::V4(_) => None,
+        });
+    ranges.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -41,11 +63,20 @@ mod tests {
         let key = PublicKey(std::array::from_fn(|at| {
             u8::try_from(at * 8).expect("small")
         }));
-        let network = encode(key);
+        let ranges = ["tcp-80-81", "sctp-65535-65535"].map(str::to_owned);
+        let network = encode(Advertisement {
+            key,
+            host_ports: ranges.to_vec(),
+        });
         // Other releases read this format.
         let name = "aaebagbafaydqqcikbmga2dqpcaireeyuculbogazdinryhi6d4a";
         assert_eq!((network.vni, &*network.delegated[0].to), (16_777_214, name));
         assert!(viaduct_gossip::is_valid_node_name(name));
+        assert_eq!(
+            network.moved[0].to_string(),
+            "7463:702d:3830:2d38:3120:2020:2020:2020/128"
+        );
+        assert_eq!(host_ports(std::slice::from_ref(&network)), ranges);
         assert_eq!(decode(&[network]), Some(key));
     }
 }

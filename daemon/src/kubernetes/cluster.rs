@@ -275,7 +275,7 @@ pub(crate) fn pod_cidrs<'a>(state: &'a ClusterState, config: &Config) -> &'a [ip
 pub(crate) fn vtep(
     config: &Config,
     addresses: &[IpAddr],
-    wireguard_key: Option<String>,
+    encryption: Option<crate::encryption::Advertisement>,
 ) -> Option<Vtep> {
     let network = config.networks.first()?;
     (!addresses.is_empty()).then(|| Vtep {
@@ -284,7 +284,8 @@ pub(crate) fn vtep(
         port: Some(network.port),
         mac: network.vtep_mac.0,
         mac6: network.vtep_mac6.0,
-        wireguard_key,
+        wireguard_key: encryption.as_ref().map(|it| it.key.to_string()),
+        host_ports: encryption.map(|it| it.host_ports).unwrap_or_default(),
         snat_to_gateway: config.cilium_policies,
     })
 }
@@ -365,7 +366,15 @@ mod tests {
                  cilium_policies = {is_on}\n[[networks]]\nname = 'default'\nvni = 1\n"
             );
             let config = Config::parse(&text, "test").expect("valid");
-            let vtep = vtep(&config, &[[192, 0, 2, 1].into()], None).expect("a VTEP");
+            let encryption = Some(crate::encryption::Advertisement {
+                key: viaduct_wireguard::PublicKey([1; 32]),
+                host_ports: vec!["tcp-80-81".to_owned()],
+            });
+            let vtep = vtep(&config, &[[192, 0, 2, 1].into()], encryption).expect("a VTEP");
+            assert!(
+                vtep.to_annotation()
+                    .contains(r#""host_ports":["tcp-80-81"]"#)
+            );
             assert_eq!(vtep.to_annotation().contains("snat_to_gateway"), is_on);
         }
     }

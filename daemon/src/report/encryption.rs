@@ -37,7 +37,17 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         (name.clone(), fix)
     });
     let total = status.nodes.len();
+    let ports = &status.unknown_host_ports;
+    let unknown = (status.summary.required && total > 0 && !ports.is_empty()).then(|| {
+        let text = format!(
+            "other nodes cannot learn of {} hostPorts, so their hosts reach them in plaintext: {:?}",
+            ports.len(), &ports[..ports.len().min(8)]
+        );
+        let fix = "list them as `host_ports` in [encryption] on all nodes";
+        NodeProblem::minor(SUBJECT, text, Some(fix.to_owned()))
+    });
     faults
+        .chain(unknown)
         .chain(summarize(SUBJECT, effect, total, keyless))
         .chain(summarize(
             SUBJECT,

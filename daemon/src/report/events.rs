@@ -120,6 +120,7 @@ mod tests {
                 mac: [2; 6],
                 mac6: [2; 6],
                 wireguard_key: None,
+                host_ports: Vec::new(),
                 snat_to_gateway: false,
             };
             Arc::new(Node {

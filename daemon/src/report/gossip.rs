@@ -45,7 +45,10 @@ pub(crate) fn peers(
             RecordContent::Here {
                 gossip, networks, ..
             } => {
-                let prefixes = networks.iter().flat_map(|part| {
+                let networks = networks
+                    .iter()
+                    .filter(|it| it.vni != viaduct_config::WIREGUARD_KEY_VNI);
+                let prefixes = networks.flat_map(|part| {
                     let claimed = part.prefixes.iter().map(|claim| &claim.prefix);
                     claimed.chain(&part.moved)
                 });

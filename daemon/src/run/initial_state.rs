@@ -106,7 +106,7 @@ pub(super) fn start_gossip(
     let here = ClusterCompiler::default().pods(desired, state);
     let known = state.map(|it| &*it.cluster);
     let pods = local_pods::advertised_pods(desired, known, &here);
-    let key = *encryption.public_keys().borrow();
+    let key = encryption.first_advertisement(desired, known);
     peers::start(desired.config(), addresses, key, known, pods)
 }
 

@@ -29,6 +29,8 @@ pub(super) enum AgentRequest {
     /// Replaces the fallback DNS servers, which receive queries while the agent's own DNS server is
     /// down.
     DnsFallbacks(DnsFallbacks),
+    /// Rebuilds the nftables table.
+    SyncRules,
 }
 
 pub(super) type ReconfigureReply = oneshot::Sender<Result<(), AgentError>>;
@@ -75,6 +77,16 @@ impl AgentHandle {
         sent.map_err(|_| AgentError::Stopped)
     }
 
+    /// Applies a change of the [`PeerFrontends`](crate::PeerFrontends) asynchronously.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AgentError::Stopped`] if the agent has stopped.
+    pub async fn sync_rules(&self) -> Result<(), AgentError> {
+        let sent = self.0.send(AgentRequest::SyncRules).await;
+        sent.map_err(|_| AgentError::Stopped)
+    }
+
     /// Replaces the network policies. The new policies are applied to existing pods asynchronously.
     /// A pod that is added later is subject to them as soon as it is added. Has no effect if the
     /// agent was started without policy support.
@@ -106,6 +118,10 @@ impl<D: DataPlane> Agent<D> {
                 }
                 // The fast path must stop picking a backend before its conntrack entries are deleted.
                 self.publish_services();
+                return;
+            }
+            AgentRequest::SyncRules => {
+                self.fallback_sync_at = self.fallback.is_some().then_some(now);
                 return;
             }
             AgentRequest::DnsFallbacks(fallbacks) => {

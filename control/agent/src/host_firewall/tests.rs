@@ -126,6 +126,7 @@ fn only_certain_drops_of_wireguard_are_reported() {
         overhead: 80,
         required: true,
         interface: crate::EncryptingInterface::default(),
+        frontends: crate::PeerFrontends::default(),
     });
     let probes = FirewallProbes::new(&options, &options.networks[0], &["viaduct.1"]);
     for port in ["7960", "7961"] {
