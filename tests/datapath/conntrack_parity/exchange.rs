@@ -89,16 +89,21 @@ impl Exchange<'_> {
                 ensure(unexpected == 0, ErrorKind::InvalidData)?;
             }
             Step::Reset(end) => self.ends.remove(end).set_linger(Some(Duration::ZERO))?,
-            Step::Closed => {
-                let began = Instant::now();
-                // An old duplicate can break the port's next connection on any network (RFC 1337).
-                while self.ends.iter().any(|it| it.peer_addr().is_ok())
-                    || (CLIENT..=SERVER).any(|end| relay.with(port, end, |it| it.delayed > 0))
-                {
-                    ensure(began.elapsed() < self.timeout, ErrorKind::TimedOut)?;
-                    sleep(POLL_INTERVAL);
-                }
-            }
+            Step::Closed => self.await_closed()?,
+        }
+        Ok(())
+    }
+
+    /// Waits for a quiet link too, because a late segment or the reset that answers it can break the
+    /// port's next connection on any network (RFC 1337).
+    fn await_closed(&self) -> io::Result<()> {
+        let (began, port, mut quiet_polls) = (Instant::now(), self.script.ports[SERVER], 0);
+        while quiet_polls < 3 {
+            ensure(began.elapsed() < self.timeout, ErrorKind::TimedOut)?;
+            sleep(POLL_INTERVAL);
+            let is_busy = self.ends.iter().any(|it| it.peer_addr().is_ok())
+                || (CLIENT..=SERVER).any(|end| self.relay.with(port, end, |it| it.delayed > 0));
+            quiet_polls = if is_busy { 0 } else { quiet_polls + 1 };
         }
         Ok(())
     }
