@@ -96,6 +96,12 @@ __noinline int confirm_flow(__u32 mark)
 
 	if (!entry || entry->owner >= OWNER_CONNTRACK)
 		return mark & KNOWN_BIT;
+	// Conntrack has seen this SYN, so it has to see the connection close.
+	if ((mark & (KNOWN_BIT | PERMITTED_BIT)) == PERMITTED_BIT && is_initial_syn(&scratch->pkt)) {
+		entry->owner = OWNER_CONNTRACK;
+		set_uses_conntrack(&scratch->pkt.saddr);
+		return false;
+	}
 	if (!(mark & KNOWN_BIT) && has_lapsed(entry, scratch))
 		reopen_flow(entry, &scratch->ref, OWNER_NONE);
 	advance_flow(entry, &scratch->ref, scratch);

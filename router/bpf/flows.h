@@ -109,12 +109,16 @@ static __always_inline void load_traced_flow(struct scratch *scratch,
 {
 	const struct flow_key *flow = &trace->flow;
 	__u32 zone = (flow->sender ^ (__u64)flow->vni << 32) * HASH_MULTIPLIER >> 48;
+	// It matters only for a packet that leaves the kernel, which has been parsed.
+	__u32 tcp_number = scratch->pkt.tcp_number;
 
 	scratch->pkt = (struct packet_info){
 		.protocol = flow->protocol,
 		.ports = { flow->ports[0], flow->ports[1] },
 		.tcp_flags = trace->tcp_flags,
-		.is_pure_ack = trace->tcp_flags == TCP_ACK,
+		.is_pure_ack = !(trace->tcp_flags & ~(TCP_ACK | TCP_RST)) && trace->tcp_flags,
+		.tcp_number = tcp_number,
+		.length = trace->wire_bytes,
 		.wire_packets = trace->wire_packets,
 		.wire_bytes = trace->wire_bytes,
 	};
