@@ -63,6 +63,7 @@ fn cluster() -> Topology<3> {
         slow_path: "masquerade = true",
         ..AgentSetup::default()
     });
+    cluster.use_backends(&[&cluster.pods[2]]);
     let service = std::fs::read_to_string(cluster.bed.manifests().join("service.yaml"));
     let sticky =
         (service.expect("a file")).replace("spec: {", "spec: {sessionAffinity: ClientIP, ");
@@ -92,13 +93,13 @@ fn a_new_pod_inherits_nothing_with_its_address() {
         let entries = host.run("cat /proc/net/nf_conntrack");
         entries.contains(&format!("src={} ", app.v4()))
     };
-    let bystanders = SERVICE.map(|it| Subscription::open(&near.namespace, (it, 80), &local));
+    let bystanders = SERVICE.map(|it| Subscription::open(&near.namespace, (it, 80), &remote));
     for is_agent_down in [false, true] {
         let flows = [
             (&*near.v4(), 8080, &local),
             (&far.v6(), 8080, &remote),
-            (SERVICE[0], 80, &local),
-            (SERVICE[1], 80, &local),
+            (SERVICE[0], 80, &remote),
+            (SERVICE[1], 80, &remote),
             ("192.0.2.50", 8080, &outside),
             ("fd00:99::50", 8080, &outside),
         ]
@@ -122,6 +123,8 @@ fn a_new_pod_inherits_nothing_with_its_address() {
         wait_for("the end of the pod's entries", || {
             is_agent_down || !has_entries()
         });
+        // Packets to the unused address must not revive the flows.
+        assert!(!flows.iter().any(|it| it.delivers(2)));
         // The sockets stand for those of a new pod that uses the same ports.
         app.plug(node);
         if is_agent_down {
