@@ -194,7 +194,7 @@ pub(super) fn add_base_chains(table: &mut Table, cluster: &[IpNet], tunnel_mtu: 
 /// after its Service has lost its backends on this node. If such a packet is addressed to one of
 /// the Service's own IPs, it is load-balanced across the whole cluster instead.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
-    let forwarded = || Rule::new().is_any_of(Iifname, DEVICES.map(Value::interface));
+    let forwarded = || Rule::new().is(Iifname, Value::interface_prefix(DEVICES[0]));
     let mut rules = vec![
         Rule::new().is(Mark, DSR_MARK).jump(LOOKUP),
         forwarded().jump(LOOKUP),
