@@ -109,6 +109,12 @@ static __always_inline bool outlasts_syn(const struct flow_entry *entry, const s
 	       (first == END_OPEN || second == END_OPEN) && !may_be_revoked(entry, scratch);
 }
 
+// Returns whether the agent has ended a deleted pod's flow, so that its client is meaningless.
+static __always_inline bool has_ended(const struct flow_entry *entry)
+{
+	return !(entry->owner | entry->has_nat | entry->ends[0].state | entry->ends[1].state);
+}
+
 // Returns the entry for `scratch->pkt`, given the one that the lookup found.
 static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
 						      struct scratch *scratch)
@@ -116,7 +122,7 @@ static __always_inline struct flow_entry *open_if_new(struct flow_entry *entry,
 	const struct flow_ref *ref = &scratch->flow.ref;
 
 	if (entry && !is_initial_syn(&scratch->pkt)) {
-		if (!has_lapsed(entry, scratch))
+		if (!has_ended(entry) && !has_lapsed(entry, scratch))
 			return entry;
 	} else if (entry && outlasts_syn(entry, scratch)) {
 		return entry;

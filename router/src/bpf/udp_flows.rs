@@ -14,7 +14,7 @@ use super::maps::{MirroredArray, RepairMap};
 use super::{BpfDatapath, failed, has_btf, kernel_at_least};
 use crate::error::RouterError;
 
-const OWN_MAPS: [&str; 3] = ["opened_cursor", "opened_flows", "udp_backoffs"];
+const OWN_MAPS: [&str; 1] = ["udp_backoffs"];
 const SHARED_MAPS: [&str; 19] = [
     "backend_slots",
     "cluster",
@@ -36,8 +36,6 @@ const SHARED_MAPS: [&str; 19] = [
     "udp_config",
     "udp_programs",
 ];
-/// `MAX_OPENED_FLOWS`.
-const MAX_FLOWS: u32 = 32_768;
 /// In seconds. A conntrack entry must outlive the fast path's entries.
 const OFFLOAD_EXPIRY: u32 = 3;
 
@@ -45,19 +43,16 @@ const OFFLOAD_EXPIRY: u32 = 3;
 #[repr(C)]
 #[derive(Clone, Copy, Default, PartialEq)]
 struct UdpConfig {
-    max_flows: u32,
     timeout_ms: u32,
     has_services: u32,
 }
-bpf_struct! { UdpConfig = udp_config { max_flows, timeout_ms, has_services } }
+bpf_struct! { UdpConfig = udp_config { timeout_ms, has_services } }
 
 impl UdpConfig {
-    /// Derives the limits from conntrack's sysctls. Returns `None` if they rule the fast path out.
+    /// Reads conntrack's UDP timeout. Returns `None` if it rules the fast path out.
     fn from_sysctls() -> Option<Self> {
         let timeout = conntrack_sysctl("udp_timeout").filter(|it| *it > OFFLOAD_EXPIRY)?;
         Some(Self {
-            // A dual-stack pod's quota leaves a quarter of the table.
-            max_flows: MAX_FLOWS.min(conntrack_sysctl("max")? / 8),
             timeout_ms: timeout.saturating_mul(1000),
             has_services: 0,
         })
