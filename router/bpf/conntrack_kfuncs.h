@@ -80,6 +80,25 @@ static __always_inline enum conntrack_match find_stream(struct __sk_buff *skb,
 	return match;
 }
 
+// Deletes an entry, unless it is assured. No kfunc does that, but a lookup frees an expired entry.
+static __always_inline void evict_conntrack_entry(struct __sk_buff *skb,
+						  const struct flow_tuple *tuple)
+{
+	struct bpf_ct_opts opts = UDP_CT_OPTS;
+	struct bpf_sock_tuple key = {};
+	__u32 size = to_sock_tuple(&key, tuple);
+	struct nf_conn *entry = bpf_skb_ct_lookup(skb, &key, size, &opts, sizeof(opts));
+
+	if (!entry)
+		return;
+	if (!(entry->status & IPS_ASSURED))
+		bpf_ct_change_timeout(entry, 0);
+	bpf_ct_release(entry);
+	entry = bpf_skb_ct_lookup(skb, &key, size, &opts, sizeof(opts));
+	if (entry)
+		bpf_ct_release(entry);
+}
+
 // Creates an entry with DNAT. Returns false if the table is full, or if
 // either direction clashes with another entry.
 static __always_inline bool insert_conntrack_entry(struct __sk_buff *skb,

@@ -63,8 +63,15 @@ static __always_inline void sweep_flow(struct flow_usage *usage, struct flow_ent
 	if (command->operation == FLOW_DRAIN || entry->ends[0].alias_port || entry->ends[1].alias_port ||
 	    last_active_ns(entry) > last_active_ns(&command->entry))
 		return;
-	if (command->operation == FLOW_EVICT && entry->owner == OWNER_DNAT)
+	if (command->operation == FLOW_EVICT && entry->owner == OWNER_DNAT &&
+	    command->tuple.protocol == IPPROTO_UDP) {
+		struct flow_tuple reply = command->tuple;
+
+		if (!entry->client)
+			reverse_tuple(&reply, &command->tuple);
+		bpf_map_push_elem(&evicted_flows, &reply, BPF_EXIST);
 		get_share(usage, entry->share)->uses_conntrack = coarse_now_ns() >> EVICTION_TIME_SHIFT;
+	}
 	remove_entry(&command->tuple, entry->share);
 }
 

@@ -66,7 +66,15 @@ struct flow_config {
 	__u32 capacity; // 0 while the table is being resized
 	__u32 udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout; // conntrack's, in seconds
 	__u32 is_importing; // 1 during an upgrade, while only conntrack may know a TCP connection
+	__u32 is_conntrack_crowded; // 1 while conntrack is three quarters full
 };
+
+// The reply tuples of the DNATed queries that were evicted last (udp_flows.bpf.c).
+struct {
+	__uint(type, BPF_MAP_TYPE_QUEUE);
+	__uint(max_entries, 65536);
+	__type(value, struct flow_tuple);
+} evicted_flows SEC(".maps");
 
 DEFINE_ARRAY(flow_config, 1, struct flow_config);
 

@@ -31,12 +31,16 @@
 DEFINE_MAP(udp_backoffs, BPF_MAP_TYPE_LRU_HASH, 4096, struct flow_tuple, __u64);
 
 // Adds a flow to conntrack. The entry is not assured, so the kernel can evict it, and it needs no
-// quota.
+// quota. The kfunc itself evicts only from the first few buckets, so a finished query makes room.
 static __always_inline bool track_flow(struct __sk_buff *skb, const struct flow_tuple *tuple,
 				       const struct l4_addr *backend)
 {
 	const struct udp_config *config = get_udp_config();
+	const struct flow_config *table = lookup_first(&flow_config);
+	struct flow_tuple finished = {};
 
+	if (table && table->is_conntrack_crowded && !bpf_map_pop_elem(&evicted_flows, &finished))
+		evict_conntrack_entry(skb, &finished);
 	return config && insert_conntrack_entry(skb, tuple, backend, config->timeout_ms);
 }
 

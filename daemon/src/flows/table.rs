@@ -87,7 +87,11 @@ impl RecentFlows {
     ) -> u64 {
         entries.splice(..0, std::mem::take(&mut self.unresolved));
         if entries.len() > MAX_FLOWS {
-            entries.sort_by_cached_key(|it| Reverse(it.counts.last));
+            // A flow has up to two entries. Only the newest ones need to be in order.
+            let newest = (2 * MAX_FLOWS).min(entries.len() - 1);
+            let (newest, ..) =
+                entries.select_nth_unstable_by_key(newest, |it| Reverse(it.counts.last));
+            newest.sort_by_cached_key(|it| Reverse(it.counts.last));
         }
         let id_limit = self.next_id + MAX_FLOWS as u64;
         let mut pairs: HashMap<(FiveTuple, FlowOrigin), PairTraffic> = HashMap::default();

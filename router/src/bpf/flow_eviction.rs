@@ -3,12 +3,15 @@
 //! A share is under pressure well before its limit (`router/bpf/flow_table.h`), which leaves room for
 //! the flows that open until the next sweep. It gives up only its excess, the oldest flows first.
 //! Once the table is half full, the other shares' finished flows yield too.
+//!
+//! A late packet needs its flow's entry only for a policy's verdict. So a busy share's other finished
+//! flows yield in the sweep that finds them, which saves reading them again and again.
 
 use std::time::Duration;
 
 use viaduct_ir::Protocol;
 
-use super::flow_table::{END_DONE, END_RESET, END_SYN, FlowEntry, FlowTuple};
+use super::flow_table::{END_DONE, END_RESET, END_SYN, FlowEntry, FlowTuple, OWNER_FLOW_TABLE};
 use super::flow_timeouts::UDP_STREAM_NS;
 
 /// The idle time after which a finished flow may yield. It covers a first retransmission.
@@ -87,12 +90,16 @@ pub(super) struct Eviction {
     now_ns: u64,
     /// The last time at which no share was under pressure.
     calm_ns: u64,
+    busy_shares: Vec<u16>,
     candidates: Vec<Candidate>,
 }
 
 impl Eviction {
-    pub(super) const fn new(occupancy: Occupancy, now_ns: u64, calm_ns: u64) -> Self {
+    pub(super) fn new(occupancy: Occupancy, now_ns: u64, calm_ns: u64) -> Self {
+        let shares = (0..).zip(&occupancy.shares);
+        let busy = shares.filter(|it| *it.1 > occupancy.capacity / 8);
         Self {
+            busy_shares: busy.map(|it| it.0).collect(),
             occupancy,
             now_ns,
             calm_ns,
@@ -100,17 +107,27 @@ impl Eviction {
         }
     }
 
-    pub(super) fn consider(&mut self, key: &FlowTuple, entry: &FlowEntry) {
-        if (self.occupancy.is_half_full() || self.occupancy.is_under_pressure(entry.share))
-            && let Some(reason) = self.reason(key.protocol, entry)
-        {
-            self.candidates.push(Candidate {
-                reason,
-                share: entry.share,
-                last_active_ns: entry.last_active_ns(),
-                key: *key,
-            });
+    /// Returns whether a flow yields at once. Otherwise [`select`](Self::select) may return it.
+    pub(super) fn consider(&mut self, key: &FlowTuple, entry: &FlowEntry) -> bool {
+        let is_busy = self.busy_shares.contains(&entry.share);
+        let may_yield =
+            self.occupancy.is_half_full() || self.occupancy.is_under_pressure(entry.share);
+        let reason = (is_busy || may_yield).then(|| self.reason(key.protocol, entry));
+        let Some(reason) = reason.flatten() else {
+            return false;
+        };
+        let has_verdict = entry.owner == OWNER_FLOW_TABLE && entry.generation != 0;
+        if is_busy && reason == Reason::Finished && !has_verdict {
+            self.occupancy.remove(entry.share);
+            return true;
         }
+        self.candidates.extend(may_yield.then(|| Candidate {
+            reason,
+            share: entry.share,
+            last_active_ns: entry.last_active_ns(),
+            key: *key,
+        }));
+        false
     }
 
     fn reason(&self, protocol: u8, entry: &FlowEntry) -> Option<Reason> {
@@ -167,7 +184,7 @@ impl Eviction {
 
 #[cfg(test)]
 mod tests {
-    use super::super::flow_table::{END_OPEN, OWNER_FLOW_TABLE};
+    use super::super::flow_table::END_OPEN;
     use super::super::flow_timeouts::SECOND_NS;
     use super::*;
 
@@ -186,6 +203,7 @@ mod tests {
             let mut entry = FlowEntry {
                 owner: OWNER_FLOW_TABLE,
                 share,
+                generation: 1,
                 opened_ns: first * SECOND_NS,
                 ..FlowEntry::default()
             };
@@ -197,7 +215,7 @@ mod tests {
                 ports: [index, 0],
                 ..FlowTuple::default()
             };
-            eviction.consider(&key, &entry);
+            assert!(!eviction.consider(&key, &entry));
         }
         eviction.select().iter().map(|it| it.key.ports[0]).collect()
     }

@@ -119,7 +119,9 @@ impl OldFlowTable {
 /// Several packets can have the same coarse time, so the states break a tie.
 fn is_outdated(copy: &FlowEntry, entry: &FlowEntry) -> bool {
     let progress = |it: &FlowEntry| (it.opened_ns, it.last_active_ns(), it.states(), it.owner);
-    progress(copy) < progress(entry)
+    // The agent has ended a deleted pod's flow in the copy.
+    let has_ended = copy.opened_ns == entry.opened_ns && copy.states() == [0, 0] && copy.owner == 0;
+    !has_ended && progress(copy) < progress(entry)
 }
 
 fn drained(entry: &FlowEntry) -> FlowEntry {

@@ -132,13 +132,17 @@ impl FlowSweeper {
                 eviction.occupancy.remove(entry.share);
                 return Some(FlowOperation::Expire.on(*key, entry));
             }
-            eviction.consider(key, entry);
+            if eviction.consider(key, entry) {
+                return Some(FlowOperation::Evict.on(*key, entry));
+            }
             (has_counts || entry.has_alias()).then(|| FlowOperation::Drain.on(*key, entry))
         })?;
         (eviction.select().chunks(512)).try_for_each(|flows| self.evict(flows))?;
         let after = &eviction.occupancy;
         self.due_ns = now_ns + u64::from(after.entries) * PAUSE_PER_ENTRY_NS;
-        self.due_entries = after.entries + (after.limit() / 6).max(after.capacity / 64);
+        // A growing share meets its shrinking limit halfway.
+        let room = after.limit().saturating_sub(after.heaviest().1) / 2;
+        self.due_entries = after.entries + (room / 2).max(after.capacity / 64);
         self.publish(&before, majority.client.map(from_mapped_octets));
         Ok(())
     }

@@ -208,9 +208,11 @@ struct FlowConfig {
     tcp_timeout: u32,
     sctp_timeout: u32,
     is_importing: u32,
+    is_conntrack_crowded: u32,
 }
 bpf_struct! { FlowConfig = flow_config {
-    capacity, udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout, is_importing
+    capacity, udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout, is_importing,
+    is_conntrack_crowded
 } }
 
 /// `enum flow_operation`.
@@ -351,6 +353,9 @@ impl FlowTable {
             tcp_timeout: timeouts.established,
             sctp_timeout: timeouts.sctp,
             is_importing: self.is_importing.load(Ordering::SeqCst).into(),
+            is_conntrack_crowded: (conntrack_sysctl("count").zip(conntrack_sysctl("max")))
+                .is_some_and(|(count, max)| max > 0 && count > max / 4 * 3)
+                .into(),
         };
         self.config.write(&0, &config).map(|()| timeouts)
     }

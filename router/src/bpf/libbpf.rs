@@ -29,6 +29,7 @@ impl SharedMaps {
                 | Map::HashMap(map)
                 | Map::LruHashMap(map)
                 | Map::ProgramArray(map)
+                | Map::Queue(map)
                 | Map::LpmTrie(map),
             ) = ebpf.map(name)
             else {

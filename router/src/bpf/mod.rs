@@ -454,6 +454,7 @@ impl BpfDatapath {
             "upcall_shares",
             "scratch_space",
             "candidates",
+            "evicted_flows",
             "trace_records",
         ] {
             drop(datapath.ebpf.take_map(own));

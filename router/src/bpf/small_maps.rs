@@ -5,7 +5,8 @@
 
 use aya::EbpfLoader;
 
-const LARGE_MAPS: [&str; 7] = [
+const LARGE_MAPS: [&str; 8] = [
+    "evicted_flows",
     "first_paths",
     "next_hops",
     "nodes",

@@ -12,9 +12,9 @@ use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
 use aya::{Ebpf, EbpfLoader};
 use viaduct_ir::{Frontend, Protocol};
 
+use super::gauges::{LruGauges, MapGauge};
 use super::keys::to_mapped_octets;
 use super::link::replace_program;
-use super::gauges::{LruGauges, MapGauge};
 use super::maps::{BpfMap, MirroredHash, RepairMap};
 use super::mirror::MapOps;
 use super::{failed, format_error_chain};

@@ -15,10 +15,11 @@ use super::{BpfDatapath, failed, has_btf, kernel_at_least};
 use crate::error::RouterError;
 
 const OWN_MAPS: [&str; 1] = ["udp_backoffs"];
-const SHARED_MAPS: [&str; 19] = [
+const SHARED_MAPS: [&str; 20] = [
     "backend_slots",
     "cluster",
     "egress_rules",
+    "evicted_flows",
     "flow_config",
     "flow_table",
     "flow_usage",
