@@ -213,7 +213,6 @@ fn network(vni: u32, own: &str) -> NetworkOptions {
         },
         udp_checksum6: false,
         dscp: Dscp::default(),
-        host_ports: Vec::new(),
         snat_to_gateway: false,
         pod_prefixes: vec![net(own)],
         cluster_prefixes: vec![net("10.244.0.0/22"), net("fd00::/112")],

@@ -139,6 +139,8 @@ fn each_alert_fires() {
     run_ok(Command::new("promtool").args(["test", "rules", cases]));
     let cases = fs::read_to_string(cases).expect("it is there");
     let alerts = fs::read_to_string(format!("{MONITORING_DIR}/alerts.yaml")).expect("it is there");
+    // Helm reads only files in its chart, and Kustomize follows no link out of its directory.
+    assert_eq!(alerts, include_str!("../../deploy/chart/alerts.yaml"));
     let alerts = alerts
         .lines()
         .filter_map(|line| line.trim().strip_prefix("- alert: "));

@@ -20,7 +20,7 @@ use viaduct_api::socket::ControlSocket;
 use viaduct_cni::startup::StartupNote;
 pub use viaduct_cni::startup::describe as describe_startup;
 use viaduct_config::Config;
-use viaduct_fib::FibPublisher;
+use viaduct_fib::{FibPublisher, FibReaderFactory};
 use viaduct_gossip::{Gossip, GossipHandle};
 use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
@@ -176,10 +176,7 @@ async fn serve(
 
     let services = ServiceMaps::new(config);
     let (publisher, readers) = FibPublisher::new();
-    let mut router = Router::start(router_options(config), &readers)?;
-    install_steering_filters(&mut router, config)?;
-
-    let router = SharedRouter::new(router);
+    let router = start_router(config, &readers)?;
     let sources = (gossip.as_ref(), cluster_state.as_ref());
     let merged = Arc::new(initial_merge(&mut options, &desired, addresses, sources));
     let remote_pods = initial_remote_pods(config, gossip.as_ref(), &merged);
@@ -207,18 +204,18 @@ async fn serve(
         return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
     };
     encryption.confine_vxlan_devices(&agent.status().get());
-    let handles = (agent.status(), agent.handle());
+    let control = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
     let others = (handle.clone(), cluster_states, dns_addresses);
     let found = (merged, compiled, remote_pods);
     let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.advertisements());
     let (mut orchestrator, changes) =
-        Orchestrator::new(desired, handles.clone(), others, announcer, found, hang_up)?;
+        Orchestrator::new(desired, control.clone(), others, announcer, found, hang_up)?;
     let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
     let balancer = l2_announcer::run(handle.clone(), changes.clone(), report);
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
     let nodes = handle.as_ref().map(GossipHandle::nodes);
-    let encrypting = encryption.run(changes.states(), nodes, handles, &kernel);
+    let encrypting = encryption.run(changes.states(), nodes, control, &kernel);
     let handler = ControlHandler {
         containers: CniHandler::new(changes.clone(), agent.status()),
         router: router.clone(),
@@ -267,6 +264,12 @@ async fn serve(
     apply_exit_policy(config, &kernel, &router, (&services, &encryption)).await;
     drop(plane);
     exit_result(failure)
+}
+
+fn start_router(config: &Config, readers: &FibReaderFactory) -> anyhow::Result<SharedRouter> {
+    let mut router = Router::start(router_options(config), readers)?;
+    install_steering_filters(&mut router, config)?;
+    Ok(SharedRouter::new(router))
 }
 
 /// Announces that the agent is ready, by notifying systemd, printing to stdout and writing to the

@@ -140,7 +140,7 @@ impl Exchange<'_> {
             self.ends[1 - end].read_exact(&mut received)?;
             return ensure(received == message, ErrorKind::InvalidData);
         }
-        let (receiver, began) = (
+        let (socket, began) = (
             UdpSocket::from(self.ends[1 - end].try_clone()?),
             Instant::now(),
         );
@@ -150,7 +150,7 @@ impl Exchange<'_> {
                 None => self.ends[CLIENT].send(&message)?,
             };
             // Any other datagram is a late copy.
-            while let Ok((size, source)) = receiver.recv_from(&mut received) {
+            while let Ok((size, source)) = socket.recv_from(&mut received) {
                 if received[..size] == message[..] {
                     if end == CLIENT {
                         self.udp_client = Some(source);
@@ -174,7 +174,7 @@ impl Exchange<'_> {
             Flags::Syn => header.syn = true,
             Flags::Rst => header.rst = true,
             Flags::FinAck => {
-                (header.fin, header.ack, header.acknowledgment_number) = (true, true, ack)
+                (header.fin, header.ack, header.acknowledgment_number) = (true, true, ack);
             }
         }
         let pseudo = pseudo_header(from.ip(), to.ip(), 6, TcpHeader::MIN_LEN);

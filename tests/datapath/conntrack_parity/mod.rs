@@ -193,7 +193,7 @@ fn compare(mode: TestAttachMode, prepare: fn(&mut TestAgent)) -> Rig {
         match outcomes {
             [Ok(()), Ok(())] => completed.push(format!("dport={} ", script.ports[SERVER])),
             [Err((step, error)), _] => {
-                println!("conntrack fails at step {step}: {error}: {script:?}")
+                println!("conntrack fails at step {step}: {error}: {script:?}");
             }
             [_, Err((step, error))] => {
                 println!("only Viaduct fails at step {step}: {error}: {script:?}");

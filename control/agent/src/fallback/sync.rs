@@ -78,10 +78,8 @@ impl Fallback {
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
         self.shaping.sync(kernel, &options.ports, &links).await;
-        (self
-            .owners
-            .update(&options.ports, &links, PodState::of(self)))
-        .await;
+        let pod_state = PodState::of(self);
+        self.owners.update(&options.ports, &links, pod_state).await;
         let table = self.desired_table(options, fallback, network, &links, &planned);
         let probes = self.probes(options, network, &names);
         if !self.state.has_synced() {

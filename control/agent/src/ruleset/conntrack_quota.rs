@@ -111,7 +111,7 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
             .in_set(Saddr(family), named(BLOCKED, family));
         table.prepend_rule(notrack::RECEIVED, blocked.goto(CHAIN));
     }
-    deny.push(Rule::new().counter().drop());
+    deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).counter().drop()));
     table.add_chain(CHAIN, Chain::new(deny));
     table.add_chain(RECORD, record(to_slots, &families));
     table.add_chain(SET_TIMEOUT, Chain::new(follow_timeout(update_sample)));
