@@ -20,6 +20,7 @@
 // `println` panics when its reader has gone.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod advertisement;
 mod bgp;
 pub mod bpffs;
 pub mod cleanup;
@@ -49,4 +50,5 @@ pub mod run;
 mod services;
 mod state;
 mod status_page;
+mod table_usage;
 mod util;

@@ -65,7 +65,8 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,
         fast_node_ports: config.fast_node_ports,
-        max_flows: (config.hooks.max_flows).unwrap_or_else(crate::preflight::default_max_flows),
+        max_flows: (config.hooks.max_flows)
+            .unwrap_or_else(crate::process::memory::default_max_flows),
         locks_all_pods: config.requires_encryption(),
         native_routing: config.underlay.routing == RoutingMode::Auto,
     }

@@ -10,7 +10,7 @@ use viaduct_model::{ObjectRef, Problem};
 use viaduct_policy::domains::Limit;
 
 use super::store::{State, pod_name};
-use crate::report::TableUsage;
+use crate::table_usage::TableUsage;
 
 pub(crate) struct DomainStatus {
     pub(crate) queries: ProxyCounts,

@@ -33,6 +33,7 @@ use viaduct_wireguard::PublicKey;
 use self::datapath::Datapath;
 pub(crate) use self::plan::PlanInputs;
 pub(crate) use self::status::EncryptionStatus;
+use crate::advertisement::Advertisement;
 use crate::orchestrator::StateSnapshot;
 use crate::state::desired::DesiredState;
 use crate::util::watch::wait_for_change;
@@ -51,14 +52,6 @@ pub fn public_key(config: &Config) -> anyhow::Result<String> {
 }
 
 const NOT_CONFIGURED: &str = "this node's configuration has no [encryption]";
-
-/// The information that other nodes need to encrypt their packets for this one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Advertisement {
-    pub(crate) key: PublicKey,
-    /// The hostPorts without a Pod object, in the format of [`host_ports`].
-    pub(crate) host_ports: Vec<String>,
-}
 
 /// Owns the node's encryption. Clones share it. Without `[encryption]`, it only removes what a
 /// previous agent left.

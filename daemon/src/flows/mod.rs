@@ -53,7 +53,7 @@ use self::table::FlowMapEntry;
 pub(crate) use self::table::RecentFlows;
 use crate::ipcache::IpCache;
 use crate::orchestrator::StateSnapshot;
-use crate::report::TableUsage;
+use crate::table_usage::TableUsage;
 
 /// How often the flow counters are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

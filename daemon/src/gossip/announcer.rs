@@ -10,7 +10,7 @@ use viaduct_config::Config;
 use viaduct_gossip::{Announcement, GossipHandle, NetworkPart, PodGroup};
 
 use super::peers;
-use crate::encryption::Advertisement;
+use crate::advertisement::Advertisement;
 
 /// The error message that is returned for requests made after the gossip task has exited.
 pub(crate) const GOSSIP_STOPPED: &str = "gossip has stopped";

@@ -15,7 +15,7 @@ use viaduct_model::Cluster;
 
 use super::trust::{load_certificate, trust_policy};
 use super::wireguard_key;
-use crate::encryption::Advertisement;
+use crate::advertisement::Advertisement;
 
 /// The maximum number of Kubernetes Node objects whose addresses are used as gossip seed peers.
 const MAX_SEED_PEERS: usize = 16;

@@ -13,7 +13,7 @@ use viaduct_config::WIREGUARD_KEY_VNI;
 use viaduct_gossip::{Delegation, NetworkPart};
 use viaduct_wireguard::PublicKey;
 
-use crate::encryption::Advertisement;
+use crate::advertisement::Advertisement;
 
 pub(crate) fn encode(Advertisement { key, host_ports }: Advertisement) -> NetworkPart {
     let ranges = host_ports.into_iter().filter_map(|text| {

@@ -275,7 +275,7 @@ pub(crate) fn pod_cidrs<'a>(state: &'a ClusterState, config: &Config) -> &'a [ip
 pub(crate) fn vtep(
     config: &Config,
     addresses: &[IpAddr],
-    encryption: Option<crate::encryption::Advertisement>,
+    encryption: Option<crate::advertisement::Advertisement>,
 ) -> Option<Vtep> {
     let network = config.networks.first()?;
     (!addresses.is_empty()).then(|| Vtep {
@@ -366,7 +366,7 @@ mod tests {
                  cilium_policies = {is_on}\n[[networks]]\nname = 'default'\nvni = 1\n"
             );
             let config = Config::parse(&text, "test").expect("valid");
-            let encryption = Some(crate::encryption::Advertisement {
+            let encryption = Some(crate::advertisement::Advertisement {
                 key: viaduct_wireguard::PublicKey([1; 32]),
                 host_ports: vec!["tcp-80-81".to_owned()],
             });

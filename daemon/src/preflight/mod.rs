@@ -24,7 +24,6 @@ use viaduct_process::http::listen;
 pub use self::cluster_check::check_cluster;
 pub(crate) use self::cluster_check::default_kubeconfig;
 pub use self::host_check::{check_host, policy_warnings};
-pub(crate) use self::limits::default_max_flows;
 use self::udp_ports::is_udp_port_taken;
 use crate::datapath::options::router_options;
 

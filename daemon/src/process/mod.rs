@@ -3,6 +3,7 @@
 pub(crate) mod capabilities;
 pub(crate) mod liveness;
 pub(crate) mod locks;
+pub(crate) mod memory;
 pub(crate) mod panics;
 pub(crate) mod procfs;
 mod runtime;

@@ -64,7 +64,7 @@ pub use self::rates::{
 pub(crate) use self::routes::routes;
 pub use self::services::services;
 pub(crate) use self::status::status;
-pub(crate) use self::tables::{TableSample, TableUsage};
+pub(crate) use self::tables::TableSample;
 use crate::bgp::BgpStatus;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;

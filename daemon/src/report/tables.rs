@@ -15,44 +15,14 @@ use viaduct_router::MapGauge;
 use super::{ConntrackUsage, NodeProblem, ReportView};
 use crate::flows::FlowsHandle;
 use crate::ipcache::PodLookup;
+use crate::table_usage::{Advice, TableUsage};
 
 /// The usage at which a table counts as full. Expiry and eviction keep it just below its capacity.
 const FULL_PERCENT: usize = 98;
 /// Smaller maps and sets are sized to fit their contents exactly.
 const MIN_CAPACITY: usize = 256;
 
-/// The state of one bounded table.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TableUsage {
-    pub(crate) name: String,
-    pub(crate) entries: usize,
-    pub(crate) capacity: usize,
-    /// `None` for a cache, whose normal state is to be full.
-    pub(crate) is_full: Option<bool>,
-    /// While the table is full: the pod or IP with the most entries, and their number.
-    pub(crate) heaviest: Option<(String, usize)>,
-    /// `None` if the table's owner reports the problem.
-    pub(crate) advice: Option<Advice>,
-}
-
-/// The wording of a full table's problem.
-#[derive(Clone, Debug)]
-pub(crate) struct Advice {
-    title: String,
-    effect: &'static str,
-    fix: String,
-}
-
 impl TableUsage {
-    pub(crate) fn new(name: impl Into<String>, entries: usize, capacity: usize) -> Self {
-        Self {
-            name: name.into(),
-            entries,
-            capacity,
-            ..Self::default()
-        }
-    }
-
     /// Describes a table that refuses new entries when it is full.
     fn refusing(self, title: String, effect: &'static str, fix: &str) -> Self {
         let is_near =

@@ -158,6 +158,9 @@ impl RouterOptions {
         let queues = workers.saturating_add(shared as u64).saturating_add(1);
         let each = u64::from(PrivateUmem::FRAMES) * (u64::from(FRAME_SIZE) + QUEUE_BYTES_PER_FRAME);
         let own = own.saturating_add(each.saturating_mul(private as u64));
+        // The table of the smallest default size is left out, like the other maps.
+        let entries = self.max_flows.saturating_sub(crate::MIN_DEFAULT_FLOWS);
+        let own = own.saturating_add(u64::from(entries).saturating_mul(300));
         let frames = self.frames() as u64;
         own.saturating_add(queues.saturating_mul(frames.saturating_mul(QUEUE_BYTES_PER_FRAME)))
     }

@@ -1,13 +1,37 @@
 //! The inputs from which the desired kernel entries are computed.
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use viaduct_netlink::LinkInfo;
+use viaduct_nftables::check_interface_name;
 
-use crate::options::{NetworkOptions, PortOptions, RouteOptions};
+use crate::options::{AgentOptions, NetworkOptions, PortOptions, RouteOptions};
 use crate::status::NarrowPaths;
+
+/// Returns `options` without the pods that must get no routes and no nftables rules. A pod is
+/// removed if a different interface has taken the name of the pod's interface, or if nftables
+/// cannot match that name. The reconciler reports these pods as down.
+pub(super) fn with_own_interfaces<'a>(
+    options: &'a AgentOptions,
+    links: &[LinkInfo],
+) -> Cow<'a, AgentOptions> {
+    let named: HashMap<&str, &LinkInfo> = links.iter().map(|link| (&*link.name, link)).collect();
+    let foreign = |pod: &PortOptions| {
+        let link = named.get(&*pod.interface);
+        link.is_some_and(|link| !pod.binding.accepts(link))
+            || check_interface_name(&pod.interface).is_err()
+    };
+    if !options.ports.iter().any(foreign) {
+        return Cow::Borrowed(options);
+    }
+    let mut options = options.clone();
+    options.ports.retain(|pod| !foreign(pod));
+    Cow::Owned(options)
+}
 
 /// The inputs from which the desired addresses, routes, neighbours and FDB entries are computed.
 pub(super) struct EntryInputs<'a> {

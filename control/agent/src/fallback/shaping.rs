@@ -14,7 +14,7 @@ use tracing::warn;
 use viaduct_config::RateConfig;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, TokenBucket};
 
-use super::sync::with_own_interfaces;
+use super::inputs::with_own_interfaces;
 use crate::interval::periodic;
 use crate::options::{AgentOptions, PortOptions};
 use crate::status::{ShapingDrops, ShapingStatus};

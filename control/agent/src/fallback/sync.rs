@@ -1,6 +1,5 @@
 //! One sync pass over the kernel fallback: devices, sysctls, entries and the nftables table.
 
-use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,13 +11,13 @@ use viaduct_nftables::{Table, check_interface_name};
 
 use super::address_owners::PodState;
 use super::device::{DevicePlan, PlannedDevice};
-use super::inputs::{EntryInputs, PodLink, VxlanIfindexes};
+use super::inputs::{EntryInputs, PodLink, VxlanIfindexes, with_own_interfaces};
 use super::plan::UnderlayLink;
 use super::sync_entries::interface_names;
 use super::{Fallback, FallbackError};
 use crate::host_firewall::FirewallProbes;
 use crate::next_hop::IPV6_MIN_MTU;
-use crate::options::{AgentOptions, FallbackOptions, NetworkOptions, PortOptions};
+use crate::options::{AgentOptions, FallbackOptions, NetworkOptions};
 use crate::rules_first::{PodGate, RulesetEvent};
 use crate::ruleset::{self, ClusterRules, RulesetInterfaces};
 use crate::sysctls::conntrack_size;
@@ -314,27 +313,6 @@ impl Fallback {
         problems.extend(needs.host_problems);
         (problems, needs.v6)
     }
-}
-
-/// Returns `options` without the pods that must get no routes and no nftables rules. A pod is
-/// removed if a different interface has taken the name of the pod's interface, or if nftables
-/// cannot match that name. The reconciler reports these pods as down.
-pub(super) fn with_own_interfaces<'a>(
-    options: &'a AgentOptions,
-    links: &[LinkInfo],
-) -> Cow<'a, AgentOptions> {
-    let named: HashMap<&str, &LinkInfo> = links.iter().map(|link| (&*link.name, link)).collect();
-    let foreign = |pod: &PortOptions| {
-        let link = named.get(&*pod.interface);
-        link.is_some_and(|link| !pod.binding.accepts(link))
-            || check_interface_name(&pod.interface).is_err()
-    };
-    if !options.ports.iter().any(foreign) {
-        return Cow::Borrowed(options);
-    }
-    let mut options = options.clone();
-    options.ports.retain(|pod| !foreign(pod));
-    Cow::Owned(options)
 }
 
 /// Removes Viaduct's VXLAN devices that are not in `names`.

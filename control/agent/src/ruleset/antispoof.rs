@@ -26,7 +26,7 @@ use viaduct_nftables::{
 };
 
 use super::node_sets::{NodeSets, node_set};
-use super::{LOOPBACK, interlock, pmtu_antispoof, source_grants};
+use super::{DISCOVERY, LOOPBACK, interlock, pmtu_antispoof, source_grants};
 use crate::options::{AgentOptions, NetworkOptions};
 
 /// The known MACs of pods, by interface name.
@@ -50,7 +50,6 @@ const TUNNELS: &str = "tunnels";
 const DEFAULT_NETWORK: &str = "pods";
 const OTHER_NETWORKS: &str = "isolated";
 const GRANTED_SOURCE: &str = "granted";
-pub(super) const DISCOVERY: &str = "discovery";
 const FOREIGN_SOURCE: &str = "othersip";
 const FOREIGN_SOURCE6: &str = "othersip6";
 

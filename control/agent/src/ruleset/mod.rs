@@ -36,6 +36,8 @@ use crate::options::{AgentOptions, NetworkOptions};
 
 /// The start of the names of Viaduct's own interfaces. A VXLAN device can have any name.
 pub(crate) const OWN_INTERFACE_PREFIX: &str = "viaduct";
+/// The chain that accepts a pod's neighbour discovery.
+const DISCOVERY: &str = "discovery";
 /// The IPv4 loopback prefix.
 const LOOPBACK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 

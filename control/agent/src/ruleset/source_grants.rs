@@ -8,9 +8,8 @@ use viaduct_nftables::Field::{Daddr, Iifname, Oifname, Saddr};
 use viaduct_nftables::{Chain, Family, Field, Hook, Rule, Table, Value, priority};
 use viaduct_policy::ruleset::PolicyRuleset;
 
-use super::antispoof::DISCOVERY;
 use super::node_sets::node_set;
-use super::of_family;
+use super::{DISCOVERY, of_family};
 use crate::options::{AgentOptions, PortOptions};
 
 /// Returns one match for each of `pods` that has a grant in `family`.

@@ -20,7 +20,7 @@ use viaduct_model::workload::{is_revision_label, workload_of};
 use viaduct_model::{ObjectName, Pod};
 
 use super::table::shrink_if_sparse;
-use crate::report::TableUsage;
+use crate::table_usage::TableUsage;
 
 const MAX_RECORDS: usize = 4096;
 /// How long a record is kept after its last packet. It covers a weekly CronJob.

@@ -1,7 +1,7 @@
 //! The metrics of the bounded tables.
 
 use super::exposition::Metrics;
-use crate::report::TableUsage;
+use crate::table_usage::TableUsage;
 
 pub(super) fn usage(all: &mut Metrics, tables: &[TableUsage]) {
     let family = all.gauge("viaduct_table_entries", "Entries of a bounded table.");
