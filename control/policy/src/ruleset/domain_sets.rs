@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use viaduct_fib::KNOWN_BIT;
 use viaduct_ir::DomainSet;
-use viaduct_nftables::Field::{Constant, CtStatus, Daddr, IpFamily, Saddr};
+use viaduct_nftables::Field::{Constant, CtStatus, Daddr, IpFamily, L4Proto, Saddr};
 use viaduct_nftables::{Element, Family, Field, Key, RefCountedSet, Rule, Set, Table, Value};
 
+use super::connection_state::is_not_syn;
 use super::names::for_family;
 use super::offload::has_flow_mark;
 use super::variant::{ChainVariant, PeerRole};
@@ -50,7 +51,9 @@ pub(super) fn matches(variant: ChainVariant, family: Family, number: u32) -> Vec
     vec![
         is_tracked.then(&known),
         first.then(&valid),
-        has_flow_mark(KNOWN_BIT).then(&known),
+        // A SYN has this mark even if it opens a connection.
+        has_flow_mark(KNOWN_BIT).then(&is_not_syn()).then(&known),
+        (has_flow_mark(KNOWN_BIT).is_not(L4Proto, Value::TCP)).then(&known),
     ]
 }
 
