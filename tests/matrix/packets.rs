@@ -22,6 +22,7 @@ pub(super) struct Packet {
     pub(super) from: SocketAddr,
     pub(super) to: SocketAddr,
     pub(super) tcp_flags: Option<u8>,
+    pub(super) ttl: u8,
     /// The tag in the traffic peer's padding, if that is readable.
     pub(super) tag: Option<String>,
 }
@@ -75,6 +76,7 @@ fn parse(frame: &[u8]) -> Option<Packet> {
         from: (from, source).into(),
         to: (to, destination).into(),
         tcp_flags,
+        ttl: frame[14 + if to.is_ipv4() { 8 } else { 7 }],
         tag: unit.and_then(|it| it.get(1..)).map(str::to_owned),
     })
 }

@@ -311,7 +311,11 @@ impl Scenario {
                 "the capture is empty"
             );
         }
-        for it in received() {
+        // A node itself resets a server that still retransmits when the masquerade entry has expired.
+        let is_from_node = |it: &Packet| {
+            !matches!(server, Client::Pod(_)) && it.tcp_flags == Some(4) && it.ttl == 64
+        };
+        for it in received().filter(|it| !is_from_node(it)) {
             if it.to.port() == CLOSED_PORT || denied_pod.contains(&it.from.ip()) {
                 let detail = format!("{} to {}, TCP flags {:x?}", it.from, it.to, it.tcp_flags);
                 self.fail(Fault::Admitted, None, &detail);
