@@ -47,14 +47,14 @@ static __always_inline __u32 to_sock_tuple(struct bpf_sock_tuple *out,
 
 enum conntrack_match {
 	CT_NONE,
-	CT_STREAM, // an assured entry with DNAT and nothing else
+	CT_STREAM, // an assured entry with DNAT and nothing else, that lasts at least `min_jiffies`
 	CT_OTHER,
 };
 
-// Looks up `tuple` in both directions. For a stream, refreshes the entry, and stores its backend.
+// Looks up `tuple` in both directions. For a stream, stores its backend.
 static __always_inline enum conntrack_match find_stream(struct __sk_buff *skb,
 							const struct flow_tuple *tuple,
-							struct l4_addr *backend, __u32 timeout_ms)
+							struct l4_addr *backend, __s32 min_jiffies)
 {
 	const __u32 needed = IPS_ASSURED | IPS_DST_NAT, excluded = IPS_SRC_NAT | IPS_HELPER | IPS_DYING;
 	struct bpf_ct_opts opts = UDP_CT_OPTS;
@@ -66,7 +66,7 @@ static __always_inline enum conntrack_match find_stream(struct __sk_buff *skb,
 	if (!entry)
 		return opts.error == -ENOENT ? CT_NONE : CT_OTHER;
 	if (!opts.dir && (entry->status & (needed | excluded)) == needed &&
-	    !bpf_ct_change_timeout(entry, timeout_ms)) {
+	    (__s32)(entry->timeout - bpf_jiffies64()) > min_jiffies) {
 		const __u32 *address = entry->tuplehash[1].tuple.src.u3.all;
 
 		if (size == sizeof(key.ipv4))

@@ -28,6 +28,7 @@ struct nf_conntrack_tuple_hash {
 struct nf_conn {
 	struct nf_conntrack_tuple_hash tuplehash[2];
 	unsigned long status;
+	__u32 timeout; // in jiffies
 };
 #pragma clang attribute pop
 

@@ -15,7 +15,8 @@
 // The conntrack entry starts as if it had seen a reply, so no packet of the flow has
 // `ct state new`. Its timeout becomes `nf_conntrack_udp_timeout_stream` once the kernel forwards
 // one of its packets. A busy client reuses its ports within that time, so a flow that has been idle
-// in the flow table takes the backend of such a stream.
+// in the flow table takes the backend of such a stream. Only the kernel refreshes the stream,
+// because the quota has to see that.
 #include "conntrack_kfuncs.h"
 #include "fib.h"
 #include "kernel_nat.h"
@@ -97,6 +98,16 @@ static __always_inline void enable_nat(struct flow_entry *entry, const struct fl
 	entry->has_nat = (ref->end ^ is_reply) + 1;
 }
 
+// Returns whether a packet is the first of its entry, and from a client with many entries.
+static __always_inline bool is_reused_port(struct flow_entry *entry, const struct scratch *scratch)
+{
+	const struct flow_config *config = lookup_first(&flow_config);
+	struct flow_usage *usage = lookup_first(&flow_usage);
+
+	return config && usage && own_end(entry, &scratch->flow.ref)->stage == 1 &&
+	       get_share(usage, entry->share)->entries > config->capacity / 128;
+}
+
 static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratch *scratch,
 					    const struct port *client)
 {
@@ -104,7 +115,7 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 	__u32 epoch = current_ruleset_epoch(), state = current_policy_state(), out_ifindex;
 	__u64 now = scratch->now_ns, *backoff;
 	struct flow_entry *before, *after;
-	const struct flow_config *config = lookup_first(&flow_config);
+	const struct udp_config *config = get_udp_config();
 	enum conntrack_match match;
 	struct l4_addr backend;
 	bool is_enforced;
@@ -116,9 +127,8 @@ static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratc
 	before = lookup_entry(scratch, &scratch->flow.ref.key);
 	if (!before || (backoff && now < *backoff))
 		return false;
-	match = find_stream(skb, &request, &backend, config->udp_stream_timeout * 1000);
-	// An active flow is revalidated in the kernel.
-	if (match == CT_OTHER || (match == CT_STREAM && own_end(before, &scratch->flow.ref)->stage != 1))
+	match = find_stream(skb, &request, &backend, config->min_stream_jiffies);
+	if (match == CT_OTHER || (match == CT_STREAM && !is_reused_port(before, scratch)))
 		return false;
 	scratch->pkt.daddr = backend.address;
 	scratch->pkt.ports[1] = bpf_ntohs(backend.port);

@@ -14,6 +14,7 @@
 // Must match router/src/bpf/udp_flows.rs.
 struct udp_config {
 	__u32 timeout_ms; // of a new conntrack entry; 0 if the fast path opens no flows
+	__u32 min_stream_jiffies; // three quarters of a stream's timeout
 	__u32 has_services; // 0 if `backend_slots` has no UDP frontend, or may differ from nftables
 };
 

@@ -10,12 +10,13 @@ use viaduct_kubernetes::is_warning_effect;
 
 use super::objects::object_problems;
 use super::problem::{MAX_NAMED, NodeProblem, summarize};
-use super::tables::{TableUsage, tables};
+use super::tables::tables;
 use super::{ReportView, datapath_health, encryption, installation};
 use crate::cni::capacity_error;
 use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
 use crate::kubernetes::node_ip;
+use crate::table_usage::TableUsage;
 
 /// The maximum number of problems that the node's status lists about Kubernetes objects. The log
 /// contains all of these problems.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use viaduct_ir::Protocol;
 
-use super::flow_table::{END_DONE, END_RESET, END_SYN, FlowEntry, FlowTuple, OWNER_FLOW_TABLE};
+use super::flow_entry::{END_DONE, END_RESET, END_SYN, FlowEntry, FlowTuple, OWNER_FLOW_TABLE};
 use super::flow_timeouts::UDP_STREAM_NS;
 
 /// The idle time after which a finished flow may yield. It covers a first retransmission.
@@ -146,9 +146,10 @@ impl Eviction {
             [least, _] if entry.owner == 0 && (least == 0 || !is_tcp) => Some(Reason::Finished),
             [0, _] | [_, END_SYN] => stale,
             _ if protocol != Protocol::Udp.number() => None,
-            _ if is_stream => ((requests..COUNTED_PACKETS).contains(&replies)
-                && entry.opened_ns > self.calm_ns)
-                .then_some(Reason::Reused),
+            _ if requests.max(replies) == COUNTED_PACKETS => None,
+            _ if is_stream => {
+                (replies >= requests && entry.opened_ns > self.calm_ns).then_some(Reason::Reused)
+            }
             _ if replies < requests => stale,
             _ => Some(Reason::Finished),
         }
@@ -163,7 +164,8 @@ impl Eviction {
             let has_excess = table.is_under_pressure(flow.share);
             let yields = match flow.reason {
                 Reason::Finished => {
-                    let is_old = self.now_ns - flow.last_active_ns > UDP_STREAM_NS;
+                    let is_old =
+                        Duration::from_nanos(self.now_ns - flow.last_active_ns) > STALE_AFTER;
                     has_excess || (is_old && table.is_half_full())
                 }
                 Reason::Reused => has_excess,
@@ -184,7 +186,7 @@ impl Eviction {
 
 #[cfg(test)]
 mod tests {
-    use super::super::flow_table::END_OPEN;
+    use super::super::flow_entry::END_OPEN;
     use super::super::flow_timeouts::SECOND_NS;
     use super::*;
 
@@ -240,6 +242,7 @@ mod tests {
         let flows = [
             (0, [10, 20], [2, 2]),
             (0, [60, 70], [8, 8]),
+            (2, [60, 60], [8, 8]),
             (0, [98, 98], [1, 0]),
             (0, [98, 98], [2, 1]),
             (2, [75, 75], [1, 0]),

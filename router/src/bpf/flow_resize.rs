@@ -10,9 +10,8 @@ use std::{fs, io};
 
 use aya::EbpfLoader;
 
-use super::flow_table::{
-    FlowEntry, FlowOperation, FlowTable, FlowTuple, PINNED_MAPS, ShareTable, pin_paths,
-};
+use super::flow_entry::{FlowEntry, FlowTuple};
+use super::flow_table::{FlowOperation, FlowTable, PINNED_MAPS, ShareTable, pin_paths};
 use super::maps::BpfMap;
 
 /// An entry count that leaves no room in any table.
@@ -61,7 +60,7 @@ impl OldFlowTable {
     }
 
     /// Copies the flows that `new` lacks, or has in an older state. Only the first pass copies
-    /// counters and fast `NodePort` connections, because the agent takes those out of `new`.
+    /// counters, because the agent drains those in `new`.
     pub(super) fn copy_to(&self, new: &FlowTable, is_first: bool) -> io::Result<()> {
         let mut lost = 0;
         self.entries.read_batches(512, |keys, entries| {
@@ -69,10 +68,10 @@ impl OldFlowTable {
             for (key, entry) in keys.iter().zip(entries) {
                 if is_first {
                     missing.push(FlowOperation::Add.on(*key, entry));
-                } else if !key.is_node_port() {
+                } else {
                     match new.get(key)? {
                         None => missing.push(FlowOperation::Add.on(*key, &drained(entry))),
-                        Some(copy) if is_outdated(&copy, entry) => {
+                        Some(copy) if !key.is_node_port() && is_outdated(&copy, entry) => {
                             new.entries.write(key, &drained(entry))?;
                         }
                         Some(_) => {}

@@ -11,8 +11,9 @@ use aya::Ebpf;
 use aya::maps::{MapData, PerCpuArray};
 use nix::net::if_::{Interface, if_nameindex};
 
+use super::flow_entry::{FlowEnd, FlowEntry, FlowTuple};
 use super::flow_eviction::{Candidate, Eviction, Occupancy};
-use super::flow_table::{FlowEnd, FlowEntry, FlowOperation, FlowTable, FlowTuple};
+use super::flow_table::{FlowOperation, FlowTable, FlowUsage};
 use super::flow_timeouts::SECOND_NS;
 use super::flows::{FlowCounts, FlowKey, PacketHandler};
 use crate::error::RouterError;
@@ -25,19 +26,6 @@ const INTERFACE_CHECK_SWEEPS: u64 = 8;
 const PAUSE_PER_ENTRY_NS: u64 = 15_000;
 /// How long the table counts as full after a share has reached its limit.
 const FULL_FOR_NS: u64 = 30 * SECOND_NS;
-
-/// How full the flow table is.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct FlowUsage {
-    /// The number of entries in use.
-    pub entries: u32,
-    /// The size of the table.
-    pub capacity: u32,
-    /// Whether a client has recently reached its limit, so that conntrack took its new flows.
-    pub is_full: bool,
-    /// The client with the most entries, and their number.
-    pub heaviest: Option<(IpAddr, u32)>,
-}
 
 pub(crate) struct FlowSweeper {
     table: Arc<FlowTable>,

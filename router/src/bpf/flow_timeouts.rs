@@ -1,10 +1,10 @@
 //! The idle timeouts of the flow table's entries, which follow the host's conntrack sysctls.
 
+use std::fs;
+
 use viaduct_ir::Protocol;
 
-use super::flow_table::{
-    END_DONE, END_FIN, END_OPEN, END_RESET, END_SYN, FlowEntry, conntrack_sysctl,
-};
+use super::flow_entry::{END_DONE, END_FIN, END_OPEN, END_RESET, END_SYN, FlowEntry};
 
 pub(super) const SECOND_NS: u64 = 1_000_000_000;
 /// The duration after which conntrack takes a UDP flow for a stream.
@@ -15,6 +15,12 @@ const UNOWNED: u32 = 4;
 const NAT: u32 = 60;
 /// kube-proxy raises the timeout of half-closed connections to this.
 const MIN_HALF_CLOSED: u32 = 3600;
+
+/// Reads the sysctl `nf_conntrack_NAME`.
+pub(super) fn conntrack_sysctl(name: &str) -> Option<u32> {
+    let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+    text.ok()?.trim().parse().ok()
+}
 
 /// Conntrack's timeouts, in seconds.
 #[derive(Clone, Copy)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::flow_table::{FlowEnd, FlowTuple};
+use super::flow_entry::{FlowEnd, FlowTuple};
 use crate::flow_tuple::{FiveTuple, from_mapped_octets};
 
 /// The drop reason names that `viaduct drops` prints, indexed by the eBPF programs' outcome code.

@@ -8,6 +8,7 @@ mod capture;
 mod dsr;
 pub(crate) mod encryption;
 mod fast_path;
+mod flow_entry;
 mod flow_eviction;
 mod flow_resize;
 mod flow_sweep;
@@ -60,8 +61,8 @@ pub(crate) use self::fast_path::TunnelPath;
 pub use self::fast_path::{FastPathCounters, FastPathFib};
 use self::flow_resize::OldFlowTable;
 pub(crate) use self::flow_sweep::FlowSweeper;
-pub use self::flow_sweep::FlowUsage;
 use self::flow_table::FlowTable;
+pub use self::flow_table::FlowUsage;
 pub use self::flows::{FlowCounts, FlowKey, FlowOrigin, PacketHandler, node_number};
 pub use self::gauges::MapGauge;
 use self::heartbeat::{HeartbeatMap, map_heartbeat};
@@ -261,7 +262,7 @@ pub struct BpfDatapath {
     /// The problems of loading that did not stop it.
     pub load_warnings: Vec<RouterError>,
     /// The conntrack entries that the takeover removes.
-    exported_flows: Vec<flow_table::FlowTuple>,
+    exported_flows: Vec<flow_entry::FlowTuple>,
     /// The maps of the network policies.
     pub policies: PolicyMaps,
     udp_flows: UdpFlows,

@@ -11,7 +11,8 @@ use aya::maps::{MapData, RingBuf};
 use viaduct_ir::Protocol;
 use zerocopy::FromBytes;
 
-use super::flow_table::{FlowEntry, FlowOperation, FlowTable, FlowTuple};
+use super::flow_entry::{FlowEntry, FlowTuple};
+use super::flow_table::{FlowOperation, FlowTable};
 use super::maps::BpfMap;
 use super::{failed, format_error_chain};
 use crate::error::RouterError;

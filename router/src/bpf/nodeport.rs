@@ -11,7 +11,8 @@ use aya::{Ebpf, EbpfLoader};
 use viaduct_ir::Protocol;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::flow_table::{FlowCommand, FlowEntry, FlowOperation, FlowTable, FlowTuple};
+use super::flow_entry::{FlowEntry, FlowTuple, REPLY_ZONE, REQUEST_ZONE};
+use super::flow_table::{FlowCommand, FlowOperation, FlowTable};
 use super::maps::BpfArray;
 use super::mirror::MapOps;
 use crate::error::RouterError;
@@ -23,9 +24,6 @@ pub(super) const MAPS: [&str; 2] = ["nodeport_holds", "nodeport_lease"];
 /// `1 << PORT_HOLD_BITS` and `NODEPORT_SHARE`.
 const HOLD_CELLS: u32 = 1 << 18;
 const SHARE: u16 = 4095;
-/// `NODEPORT_REQUEST_ZONE` and `NODEPORT_REPLY_ZONE` in `flow_entry.h`.
-pub(super) const REQUEST_ZONE: u16 = 0x7ffe;
-pub(super) const REPLY_ZONE: u16 = 0x7fff;
 
 /// `struct nodeport_state`.
 #[repr(C)]

@@ -12,7 +12,8 @@ use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_ir::{PolicyTables, Protocol};
 
-use super::flow_table::{FlowEntry, FlowOperation, FlowTable, FlowTuple, OWNER_FLOW_TABLE};
+use super::flow_entry::{FlowEntry, FlowTuple, OWNER_FLOW_TABLE};
+use super::flow_table::{FlowOperation, FlowTable};
 use super::keys::{DeviceEntry, PrefixKey, VtepKey};
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
 use super::nat_offload::{NatCandidate, NatOffload, OriginalTuple};

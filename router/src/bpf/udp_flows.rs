@@ -2,13 +2,15 @@
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd};
+use std::time::Duration;
 
 use aya::Ebpf;
 use libbpf_rs::{MapCore, MapFlags};
+use nix::time::ClockId;
 use viaduct_ir::{FastPathBackends, Frontend, Protocol};
 
 use super::backend_slots::BackendSlots;
-use super::flow_table::conntrack_sysctl;
+use super::flow_timeouts::conntrack_sysctl;
 use super::libbpf::SharedMaps;
 use super::maps::{MirroredArray, RepairMap};
 use super::{BpfDatapath, failed, has_btf, kernel_at_least};
@@ -45,15 +47,20 @@ const OFFLOAD_EXPIRY: u32 = 3;
 #[derive(Clone, Copy, Default, PartialEq)]
 struct UdpConfig {
     timeout_ms: u32,
+    min_stream_jiffies: u32,
     has_services: u32,
 }
-bpf_struct! { UdpConfig = udp_config { timeout_ms, has_services } }
+bpf_struct! { UdpConfig = udp_config { timeout_ms, min_stream_jiffies, has_services } }
 
 impl UdpConfig {
     /// Reads conntrack's UDP timeout. Returns `None` if it rules the fast path out.
     fn from_sysctls() -> Option<Self> {
         let timeout = conntrack_sysctl("udp_timeout").filter(|it| *it > OFFLOAD_EXPIRY)?;
+        let stream = Duration::from_secs(conntrack_sysctl("udp_timeout_stream")?.into());
+        let jiffy = Duration::from(ClockId::CLOCK_MONOTONIC_COARSE.res().ok()?);
+        let jiffies = (stream * 3 / 4).as_nanos().checked_div(jiffy.as_nanos())?;
         Some(Self {
+            min_stream_jiffies: jiffies.try_into().ok()?,
             timeout_ms: timeout.saturating_mul(1000),
             has_services: 0,
         })

@@ -144,5 +144,9 @@ fn a_reused_port_reaches_its_backend_on_the_fast_path() {
         streams() == 2
     });
     node.run("nft add table inet own { chain f { type filter hook forward priority 0 ; udp dport 9000 drop ; } ; }");
+    for port in 20_000..20_100 {
+        let flow = (client.namespace).flow(Udp, socket_address(SERVICES[0][0], PORT), port);
+        flow.unwrap().socket.send(b"x").unwrap();
+    }
     query();
 }

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use nix::net::if_::if_indextoname;
 use tokio::task::JoinHandle;
 use tracing::warn;
 use viaduct_netlink::{LinkInfo, retain_conntrack_entries};
@@ -25,6 +26,7 @@ use crate::options::PortOptions;
 
 /// The ifindex of a pod that has ended, until its state is deleted.
 const ENDED: u32 = 0;
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Returns the name of the set of IPs and ifindexes. Another layout needs another version.
 const fn set_name(family: Family) -> &'static str {
@@ -34,12 +36,17 @@ const fn set_name(family: Family) -> &'static str {
     }
 }
 
+/// nix returns an empty name for an unknown ifindex.
+fn exists(ifindex: u32) -> bool {
+    if_indextoname(ifindex).is_ok_and(|name| !name.is_empty())
+}
+
 /// The interface that has, or last had, each pod IP of the default network.
 #[derive(Debug, Default)]
 pub(super) struct AddressOwners {
     ifindexes: BTreeMap<IpAddr, u32>,
-    /// The running deletion, which returns the earliest time for the next one, and its IPs.
-    deletion: Option<(JoinHandle<Instant>, BTreeSet<IpAddr>)>,
+    /// The running deletion and its IPs. It returns the earliest time for the next one, unless it fails.
+    deletion: Option<(JoinHandle<Option<Instant>>, BTreeSet<IpAddr>)>,
     paused_until: Option<Instant>,
 }
 
@@ -95,7 +102,8 @@ impl AddressOwners {
         let by_name: HashMap<_, _> = links.iter().map(|it| (&*it.name, it.index)).collect();
         let existing: BTreeSet<_> = links.iter().map(|it| it.index).collect();
         for index in self.ifindexes.values_mut() {
-            if !existing.contains(index) {
+            // An interrupted dump can miss an interface.
+            if *index != ENDED && !existing.contains(index) && !exists(*index) {
                 *index = ENDED;
             }
         }
@@ -123,7 +131,11 @@ impl AddressOwners {
     /// whether the record has changed.
     pub(super) async fn maintain(&mut self, state: PodState) -> bool {
         if let Some((task, deleted)) = self.deletion.take_if(|it| it.0.is_finished()) {
-            self.paused_until = task.await.ok();
+            self.paused_until = task.await.ok().flatten();
+            if self.paused_until.is_none() {
+                self.paused_until = Some(Instant::now() + RETRY_PAUSE);
+                return false;
+            }
             self.ifindexes
                 .retain(|address, _| !deleted.contains(address));
             return true;
@@ -132,8 +144,7 @@ impl AddressOwners {
         if !ended.is_empty() && self.deletion.is_none() && self.paused_until <= Some(began) {
             let deleted = state.delete(ended.clone());
             let task = tokio::spawn(async move {
-                deleted.await;
-                Instant::now() + began.elapsed() * PAUSE_FACTOR
+                (deleted.await).then(|| Instant::now() + began.elapsed() * PAUSE_FACTOR)
             });
             self.deletion = Some((task, ended));
         }
@@ -157,7 +168,8 @@ impl PodState {
         }
     }
 
-    async fn delete(self, pods: BTreeSet<IpAddr>) {
+    /// Returns whether all of the pods' state is deleted.
+    async fn delete(self, pods: BTreeSet<IpAddr>) -> bool {
         let mut ids = BTreeSet::new();
         let conntrack = retain_conntrack_entries(|entry| {
             let is_stale = pods.contains(&entry.client) || pods.contains(&entry.server);
@@ -170,7 +182,9 @@ impl PodState {
         let sets = quota.and(self.delete_affinity(&pods).await);
         if let Err(error) = conntrack.and(flows).and(sets.map_err(io::Error::other)) {
             warn!(%error, ?pods, "cannot delete the flows of deleted pods; new pods may inherit them");
+            return false;
         }
+        true
     }
 
     async fn delete_affinity(&self, pods: &BTreeSet<IpAddr>) -> Result<(), NftError> {

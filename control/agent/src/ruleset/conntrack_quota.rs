@@ -73,6 +73,10 @@ const TIMEOUTS: [u64; 5] = [30, 120, 300, 3600, 86_400];
 /// cannot restore an element that outlives its first timeout.
 const LONGEST: Duration = seconds(432_000);
 
+/// The timeout of a closed connection's sample. Before Linux 6.5, an element that a rule deletes can
+/// keep its room in the set.
+const RELEASED: Duration = seconds(1);
+
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
@@ -190,7 +194,8 @@ fn opened_by_pod(
 /// Returns the chain for the packets of sampled entries. It starts with `rules`.
 fn record(mut rules: Vec<Rule>, families: &[Family]) -> Chain {
     rules.extend([
-        is_closed().delete_from_set(SAMPLES, CtId, None).accept(),
+        (is_closed().in_set(CtId, SAMPLES)).then(&update_sample(RELEASED)),
+        is_closed().accept(),
         update_sample(LONGEST).goto(SET_TIMEOUT),
         Rule::new()
             .update_set(FULL, flag(), None, LONGEST)
@@ -220,10 +225,8 @@ fn record_slot(family: Family) -> Chain {
             .in_set(key(), slots)
             .not_in_set(CtId, SLOT_OWNERS)
             .return_to_caller(),
-        is_closed()
-            .delete_from_set(slots, key(), None)
-            .delete_from_set(SLOT_OWNERS, CtId, None)
-            .return_to_caller(),
+        (is_closed().in_set(CtId, SLOT_OWNERS)).then(&update(RELEASED)),
+        is_closed().return_to_caller(),
         update(LONGEST),
     ];
     Chain::new(rules.into_iter().chain(follow_timeout(update)))

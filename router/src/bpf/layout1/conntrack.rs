@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 
-use crate::bpf::flow_table::FlowTuple;
+use crate::bpf::flow_entry::FlowTuple;
 use crate::rtnetlink::{ACKED, GET, NEW, RawNetlinkRequest, attribute};
 
 const CT_NEW: u16 = 1 << 8;

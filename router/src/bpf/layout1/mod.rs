@@ -25,10 +25,8 @@ use viaduct_ir::Protocol;
 
 use self::conntrack::Conntrack;
 use super::BpfDatapath;
-use super::flow_table::{
-    self, END_DONE, END_OPEN, FlowEntry, FlowOperation, FlowTable, FlowTuple, OWNER_DNAT,
-    OWNER_FLOW_TABLE,
-};
+use super::flow_entry::{END_DONE, END_OPEN, FlowEntry, FlowTuple, OWNER_DNAT, OWNER_FLOW_TABLE};
+use super::flow_table::{self, FlowOperation, FlowTable};
 use super::maps::BpfMap;
 use super::nodeport::{fold, mix};
 use crate::error::RouterError;
@@ -191,7 +189,7 @@ impl BpfDatapath {
         let allowed = list(&self.flows, |tuple, it| {
             needs_conntrack(tuple, it) && is_open(it)
         })?;
-        let udp_timeout = flow_table::conntrack_sysctl("udp_timeout_stream").unwrap_or(120);
+        let udp_timeout = super::flow_timeouts::FlowTimeouts::read().udp_stream;
         let mut conntrack = Conntrack::open()?;
         let inserted = allowed.iter().try_for_each(|flow| {
             // An existing entry may have seen only the SYN.

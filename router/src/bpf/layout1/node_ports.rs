@@ -9,7 +9,8 @@ use libbpf_rs::MapType;
 use zerocopy::{FromBytes, IntoBytes, transmute};
 
 use super::create;
-use crate::bpf::flow_table::{FlowCommand, FlowOperation, FlowTable, FlowTuple};
+use crate::bpf::flow_entry::FlowTuple;
+use crate::bpf::flow_table::{FlowCommand, FlowOperation, FlowTable};
 use crate::bpf::maps::BpfMap;
 use crate::bpf::nodeport::{self, NodePortConnection, State};
 use crate::pins::HOOK_MAP;

@@ -12,7 +12,7 @@ use viaduct_ir::Protocol;
 
 use super::conntrack::Conntrack;
 use super::ports_show_client;
-use crate::bpf::flow_table::{FlowTuple, OWNER_CONNTRACK, OWNER_FLOW_TABLE};
+use crate::bpf::flow_entry::{FlowTuple, OWNER_CONNTRACK, OWNER_FLOW_TABLE};
 use crate::rtnetlink::{GET, RawNetlinkRequest, attribute, read_u32, rtnetlink};
 use crate::sock_diag::{ESTABLISHED, HALF_CLOSED, LISTENING, SockDiag};
 
