@@ -1,5 +1,6 @@
 //! Tests the flow table under pressure, and its resizing.
 
+use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
@@ -122,7 +123,7 @@ fn resizing_loses_no_connection() {
 /// A busy resolver reuses each port, so that conntrack soon has a stream for every one.
 #[test]
 fn a_reused_port_reaches_its_backend_on_the_fast_path() {
-    let cluster = Cluster::start(None);
+    let cluster = Cluster::start_with(None, &[("VIADUCT_TEST_MAP_ENTRIES", "1024")]);
     let ([client, _, _, far], node) = (&cluster.0.pods, &cluster.0.nodes[0].namespace);
     let _server = far.namespace.serve("server", &[PORT]);
     let query = || {
@@ -143,10 +144,19 @@ fn a_reused_port_reaches_its_backend_on_the_fast_path() {
         sleep(STREAM_TIME);
         streams() == 2
     });
-    node.run("nft add table inet own { chain f { type filter hook forward priority 0 ; udp dport 9000 drop ; } ; }");
-    for port in 20_000..20_100 {
-        let flow = (client.namespace).flow(Udp, socket_address(SERVICES[0][0], PORT), port);
-        flow.unwrap().socket.send(b"x").unwrap();
-    }
-    query();
+    node.run("nft add table inet own { chain f { type filter hook forward priority 0 ; udp sport 10000 counter ; } ; }");
+    let forwarded = || node.run("nft list table inet own");
+    // The kernel also gets a query while the agent rewrites its table, as it may for this rule.
+    wait_for("queries that bypass the kernel", || {
+        sleep(STREAM_TIME);
+        let before = forwarded();
+        client.namespace.enter(|| {
+            let busy = UdpSocket::bind("0.0.0.0:0").unwrap();
+            for to in (20_000..20_020).map(|port| socket_address(SERVICES[0][0], port)) {
+                busy.send_to(b"x", to).unwrap();
+            }
+        });
+        query();
+        forwarded() == before
+    });
 }
