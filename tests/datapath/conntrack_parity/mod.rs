@@ -36,7 +36,7 @@ const POLICIES: &str = "
         ingress: [{from: [{podSelector: {matchLabels: {app: safe}}}]}]}}
 ";
 
-/// The same Services and policies for plain conntrack.
+/// The Services and policies as nftables rules, for the nodes without an agent.
 const KERNEL_RULES: &str = "table inet plain {
     chain services {
         type nat hook prerouting priority -100
@@ -74,7 +74,7 @@ impl Network<'_> {
     }
 }
 
-/// The same pods twice: on nodes without an agent, and on Viaduct.
+/// Two clusters with identical pods: one on plain conntrack, and one on Viaduct.
 struct Rig {
     relays: [Arc<Relay>; 2],
     viaduct: Topology<4>,
