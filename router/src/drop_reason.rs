@@ -55,6 +55,8 @@ reasons! {
     HandoffFull "handoff-full" "The queue to the worker that transmits on the egress interface was full.",
     PuntFailed "punt-failed" "A worker could not pass the packet to the kernel.",
     TxRingFull "tx-ring-full" "The transmit ring of the egress interface is full.",
+    MemifRingFull "memif-ring-full" "The receiving memif client has offered no free buffer: give it its own CPU, larger rings or more queues.",
+    MemifBadDescriptor "memif-bad-descriptor" "A memif client's buffer is outside its regions, or its chain has over 32 buffers: check the application and its buffer size.",
 }
 
 impl DropReason {

@@ -33,6 +33,7 @@ mod flow_tuple;
 mod forward;
 mod frame;
 mod genetlink;
+pub mod memif;
 mod netns;
 mod observer;
 mod pins;
@@ -84,6 +85,7 @@ pub use socket_lb::{
 };
 pub use sys::{
     DeviceDriverInfo, device_driver_info, netns_cookie, receive_pressure, set_tcp_md5_key,
+    trim_heap,
 };
 pub use tap::Tap;
 pub use tick::Tick;

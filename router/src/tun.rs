@@ -149,7 +149,9 @@ pub(crate) fn open_queue(name: &str, flags: libc::c_int) -> Result<(File, String
 
 fn attach_queue(file: &File, name: &str, flags: libc::c_int) -> io::Result<String> {
     let mut request = interface_request(name);
-    request.ifr_ifru.ifru_flags = libc::c_short::try_from(flags).map_err(io::Error::other)?;
+    request.ifr_ifru.ifru_flags = u16::try_from(flags)
+        .map_err(io::Error::other)?
+        .cast_signed();
     // SAFETY: TUNSETIFF reads and writes one ifreq, which outlives the call.
     sys::check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
     let name = request

@@ -17,6 +17,7 @@ thread_local! {
 }
 
 /// Descriptors of some of aya's maps, by name.
+#[derive(Default)]
 pub(super) struct SharedMaps(Vec<(&'static str, OwnedFd)>);
 
 impl SharedMaps {

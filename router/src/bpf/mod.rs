@@ -21,8 +21,10 @@ mod keys;
 mod layout1;
 mod libbpf;
 mod link;
+mod load_options;
 mod lookup;
 mod maps;
+mod memif;
 mod mirror;
 mod nat_offload;
 mod native;
@@ -43,14 +45,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aya::Ebpf;
 use aya::maps::Map;
 use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
-use aya::{Ebpf, EbpfLoader};
-use viaduct_fib::{
-    ALLOWED_PRIORITY, BACKEND_HASH_SEED, CONNTRACK_MARK, DNAT_MARK, FAST_PATH_SNAT_PORTS,
-    FLOW_MARK, KNOWN_SENDER_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK, VALIDATED_MARK,
-};
 
 use self::attach::{AttachPoint, Attachment, egress_filter_devices};
 pub(crate) use self::capture::SampleRing;
@@ -68,8 +66,13 @@ pub use self::gauges::MapGauge;
 use self::heartbeat::{HeartbeatMap, map_heartbeat};
 pub(crate) use self::heartbeat::{MAX_WORKERS, WorkerHeartbeat};
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
+use self::libbpf::SharedMaps;
 pub(crate) use self::link::{link_ifindex, replace_program};
+pub(crate) use self::load_options::BpfFeatures;
+use self::load_options::BpfLoadOptions;
+pub use self::load_options::{MIN_DEFAULT_FLOWS, ObservabilityLevel};
 use self::maps::{BpfArray, SteeringMaps};
+pub(crate) use self::memif::{LeaseProgram, LeaseRequest, load_memif_steering};
 pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
@@ -85,8 +88,6 @@ pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};
 use self::udp_flows::UdpFlows;
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
-use crate::upcall;
-use crate::xsk::has_multi_buffer;
 
 /// The number of port IDs that the maps can hold. Must match `router/bpf/fib.h`.
 const MAX_PORTS: u32 = 4096;
@@ -103,51 +104,6 @@ pub enum XdpMode {
     Generic,
 }
 
-/// The level of flow observability that is enabled in the eBPF programs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ObservabilityLevel {
-    /// No flow counting or packet capture.
-    Off,
-    /// Flows are counted.
-    Flows,
-    /// Flows are counted, and packets are copied while a capture is active.
-    Packets,
-}
-
-/// The optional behaviour of the forwarding programs.
-#[derive(Clone, Copy, Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(crate) struct BpfFeatures {
-    /// Drops a dead worker's packets.
-    pub(crate) fail_closed: bool,
-    /// Lets the programs forward packets themselves.
-    pub(crate) fast_path: bool,
-    /// Lets them skip encapsulation.
-    pub(crate) native_routing: bool,
-    /// Lets them open external clients' connections.
-    pub(crate) node_ports: bool,
-    /// Lets the kernel forward no pod's packets without Viaduct's nftables table.
-    pub(crate) locks_all_pods: bool,
-    /// The size of the flow table, unless it is [`MIN_DEFAULT_FLOWS`].
-    pub(crate) max_flows: Option<u32>,
-}
-
-/// The smallest size of the flow table, unless one is configured.
-pub const MIN_DEFAULT_FLOWS: u32 = 131_072;
-
-/// Load-time settings of the forwarding programs.
-struct BpfLoadOptions<'a> {
-    /// The directory in which to pin the maps that survive agent restarts.
-    pins: Option<&'a Path>,
-    /// The size of the XSK map.
-    slots: u32,
-    workers: u32,
-    heartbeat_timeout_ns: u64,
-    features: BpfFeatures,
-    observability: ObservabilityLevel,
-    reads_kernel: bool,
-}
-
 /// Returns whether the running kernel is at least this version. An unknown version counts as new
 /// enough.
 pub(crate) fn kernel_at_least(major: u8, minor: u8) -> bool {
@@ -162,80 +118,6 @@ pub fn tunnels_big_tcp() -> bool {
 /// Returns whether the kernel describes its own types.
 pub(crate) fn has_btf() -> bool {
     Path::new("/sys/kernel/btf/vmlinux").exists()
-}
-
-impl BpfLoadOptions<'_> {
-    fn flow_capacity(&self) -> u32 {
-        let wanted = self.features.max_flows.unwrap_or(MIN_DEFAULT_FLOWS);
-        small_maps::limit().map_or(wanted, |it| it.min(wanted))
-    }
-
-    fn load(&self, is_resizing: bool) -> Result<Ebpf, RouterError> {
-        let mut loader = EbpfLoader::new();
-        small_maps::configure(&mut loader);
-        if let Some(pins) = self.pins {
-            flow_resize::pin_maps(&mut loader, pins, is_resizing);
-        }
-        nodeport::configure_maps(&mut loader, self.pins.filter(|_| self.features.node_ports));
-        let native_peers = if self.features.native_routing {
-            MAX_NEXT_HOPS
-        } else {
-            1
-        };
-        let ports = FAST_PATH_SNAT_PORTS;
-        loader
-            .override_global("heartbeat_timeout_ns", &self.heartbeat_timeout_ns, true)
-            .override_global("fail_closed", &u32::from(self.features.fail_closed), true)
-            .override_global("has_fast_path", &u32::from(self.features.fast_path), true)
-            .override_global(
-                "native_routing",
-                &u32::from(self.features.native_routing),
-                true,
-            )
-            .override_global(
-                "counts_flows",
-                &u32::from(self.observability >= ObservabilityLevel::Flows),
-                true,
-            )
-            .override_global(
-                "captures_packets",
-                &u32::from(self.observability >= ObservabilityLevel::Packets),
-                true,
-            )
-            .override_global("reads_kernel", &u32::from(self.reads_kernel), true)
-            .override_global("has_multi_buffer", &u32::from(has_multi_buffer()), true)
-            .override_global("upcall_max_frame_len", &upcall::max_frame_len(), true)
-            .override_global("has_5_13", &u32::from(kernel_at_least(5, 13)), true)
-            .override_global("has_7_3", &u32::from(kernel_at_least(7, 3)), true)
-            .override_global("has_nodeport", &u32::from(self.features.node_ports), true)
-            .override_global(
-                "locks_all_pods",
-                &u32::from(self.features.locks_all_pods),
-                true,
-            )
-            .override_global("backend_hash_seed", &BACKEND_HASH_SEED, true)
-            .override_global("first_snat_port", &u32::from(ports.start), true)
-            .override_global("snat_port_count", &u32::from(ports.end - ports.start), true)
-            .override_global("validated_mark", &VALIDATED_MARK, true)
-            .override_global("known_sender_mark", &KNOWN_SENDER_MARK, true)
-            .override_global("pod_dnat_mark", &POD_DNAT_MARK, true)
-            .override_global("nat_reply_mark", &NAT_REPLY_MARK, true)
-            .override_global("flow_mark", &FLOW_MARK, true)
-            .override_global("allowed_priority", &ALLOWED_PRIORITY, true)
-            .override_global("conntrack_mark", &CONNTRACK_MARK, true)
-            .override_global("dnat_mark", &DNAT_MARK, true)
-            .override_global("reverse_nat_mark", &REVERSE_NAT_MARK, true)
-            .map_max_entries("flow_table", self.flow_capacity())
-            .map_max_entries("xsks", self.slots)
-            .map_max_entries("native_peers", native_peers)
-            .map_max_entries("native_leases", 2 * native_peers)
-            .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_PORTS))
-            .load(&object::forwarding_programs(
-                has_multi_buffer(),
-                udp_flows::is_supported(),
-            ))
-            .map_err(|e| failed("cannot load the BPF programs")(format_error_chain(&e)))
-    }
 }
 
 fn classifier<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut SchedClassifier, RouterError> {
@@ -266,6 +148,7 @@ pub struct BpfDatapath {
     /// The maps of the network policies.
     pub policies: PolicyMaps,
     udp_flows: UdpFlows,
+    memif_maps: Option<Result<SharedMaps, String>>,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
     pub(crate) observed: Option<(FlowSweeper, SampleRing)>,
@@ -387,6 +270,7 @@ impl BpfDatapath {
             ));
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
+        let memif_maps = (load.features.memif).then(|| SharedMaps::new(&ebpf, &memif::SHARED_MAPS));
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
         let flows = Arc::new(FlowTable::from_ebpf(
             &mut ebpf,
@@ -415,6 +299,7 @@ impl BpfDatapath {
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             udp_flows,
+            memif_maps,
             observed: Some((
                 FlowSweeper::from_ebpf(&mut ebpf, &flows)?,
                 SampleRing::from_ebpf(&mut ebpf)?,

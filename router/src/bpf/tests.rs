@@ -39,6 +39,7 @@ fn the_verifier_accepts_the_forwarding_programs() {
         native_routing: true,
         node_ports: true,
         locks_all_pods: true,
+        memif: true,
         ..usual
     };
     let closed = BpfFeatures {
@@ -48,7 +49,11 @@ fn the_verifier_accepts_the_forwarding_programs() {
     for (features, flows) in [(usual, true), (all, true), (closed, false)] {
         let (pins, timeout) = (pins(), Duration::from_secs(1));
         let loaded = BpfDatapath::load(pins.path(), &[], (1, 1), timeout, features, flows);
-        let hooks = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
+        let mut hooks = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
+        if features.memif {
+            hooks.load_lease_programs(1).unwrap();
+            load_memif_steering(1, 2, false, &[0; 2 * 8192]).unwrap();
+        }
         // The loader hides a rejection by trying again without this setting.
         assert_eq!(hooks.reads_kernel, super::has_btf());
         for (name, program) in hooks.ebpf.programs() {

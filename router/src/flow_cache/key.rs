@@ -39,8 +39,8 @@ const TCP_CHECKSUM: u8 = (ipv4::HEADER_LEN + tcp::CHECKSUM) as u8;
 #[expect(clippy::cast_possible_truncation, reason = "26")]
 const UDP_CHECKSUM: u8 = (ipv4::HEADER_LEN + udp::CHECKSUM) as u8;
 /// Protocol numbers (IANA).
-pub(super) const TCP: u8 = 6;
-pub(super) const UDP: u8 = 17;
+pub(crate) const TCP: u8 = 6;
+pub(crate) const UDP: u8 = 17;
 
 /// A flow cache key, made of the header fields that determine how a packet is forwarded, in wire
 /// format. Only unfragmented TCP or UDP packets over IPv4 without options are cached. The key
@@ -144,7 +144,7 @@ impl FlowCacheKey {
 
 /// Compares two keys with a single branch and no function call.
 #[inline(always)]
-pub(super) fn words_equal<const N: usize>(one: &[u64; N], other: &[u64; N]) -> bool {
+pub(crate) fn words_equal<const N: usize>(one: &[u64; N], other: &[u64; N]) -> bool {
     let words = one.iter().zip(other);
     words.fold(0, |differences, (a, b)| differences | a ^ b) == 0
 }
@@ -181,7 +181,7 @@ pub(super) fn hash(addresses: u64, ports: u64, seeds: [u64; 2]) -> u32 {
 /// Reads `N` bytes at offset `at`, or zeros if out of bounds. With a constant offset, the bounds
 /// check is optimized away.
 #[inline(always)]
-pub(super) fn read_at<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> [u8; N] {
+pub(crate) fn read_at<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> [u8; N] {
     let bytes = bytes.get(at..).and_then(<[u8]>::first_chunk);
     bytes.copied().unwrap_or([0; N])
 }

@@ -37,7 +37,7 @@ use zerocopy::FromZeros;
 pub(crate) use self::entry::FlowCacheEntry;
 pub(crate) use self::ipv6_entry::Ipv6FlowEntry;
 pub(crate) use self::ipv6_key::{Ipv6FlowKey, has_ipv6, is_ipv6};
-pub(crate) use self::key::FlowCacheKey;
+pub(crate) use self::key::{FlowCacheKey, TCP, UDP, read_at, words_equal};
 use crate::frame::Frame;
 use crate::sys;
 
@@ -65,7 +65,7 @@ impl IngressSide for FromUnderlay {
 }
 
 /// The cache's associativity: the number of entries per set.
-const WAYS: usize = 8;
+pub(crate) const WAYS: usize = 8;
 
 /// An out-of-range entry index that marks a cache miss.
 const NO_ENTRY: u32 = u32::MAX;
@@ -405,7 +405,7 @@ fn tag(hash: u32) -> u8 {
 
 /// Returns the position of the first byte in `tags` that equals `tag`, if there is one.
 #[inline(always)]
-fn first_match(tags: [u8; WAYS], tag: u8) -> Option<u32> {
+pub(crate) fn first_match(tags: [u8; WAYS], tag: u8) -> Option<u32> {
     let same = match_tags(tags, tag);
     (same != 0).then(|| same.trailing_zeros() / 8)
 }

@@ -1,5 +1,5 @@
 //! Forwards the packets to which an eBPF program has applied the flow table: those that a policy
-//! allows, and those with a NAT (`router/bpf/xdp_known_flows.h`).
+//! allows, and those with a NAT (`router/bpf/admission.h`).
 
 use viaduct_encap::{apply_nat, ethernet};
 use viaduct_fib::PortId;
@@ -12,7 +12,7 @@ use crate::flow_cache::IngressSide;
 use crate::frame::Frame;
 
 /// The size of `struct admission_header`.
-const HEADER_LEN: usize = 48;
+pub(crate) const HEADER_LEN: usize = 48;
 
 /// The flow table's decision for a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,14 @@ impl Admission {
         frame.pull(HEADER_LEN)?;
         let all = [Self::Allowed, Self::Dnat, Self::ReverseNat];
         all.get(usize::from(nat)).copied()
+    }
+
+    /// Admits a frame by the header of an earlier packet of its flow.
+    #[inline]
+    pub(crate) fn replay(frame: &mut Frame<'_>, header: &[u8; HEADER_LEN]) -> Option<Self> {
+        frame.push(HEADER_LEN)?;
+        *frame.packet().first_chunk_mut()? = *header;
+        Self::pull(frame)
     }
 }
 

@@ -25,7 +25,7 @@ use std::marker::PhantomData;
 use viaduct_encap::icmp::IcmpError;
 use viaduct_fib::{Fib, NetworkId, PortId};
 
-pub(crate) use self::admitted::Admission;
+pub(crate) use self::admitted::{Admission, HEADER_LEN as ADMISSION_HEADER_LEN};
 pub(crate) use self::originate::prepare_punt;
 pub use self::originate::{originate, prepare_fragments, reply_with_icmp_error};
 use crate::drop_reason::DropReason;

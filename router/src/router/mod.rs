@@ -4,6 +4,7 @@ mod attached;
 mod datapath_choice;
 mod interfaces;
 mod interlock;
+mod memif;
 mod mode_change;
 mod nat_tracking;
 mod native;
@@ -39,6 +40,7 @@ pub use self::zero_copy::may_support_zero_copy;
 use crate::bpf::attach::has_tcx;
 use crate::bpf::{BpfDatapath, BpfFeatures, kernel_at_least};
 use crate::error::RouterError;
+use crate::memif::MemifServer;
 
 /// The timeouts for waiting until a busy interface becomes available. The first applies during
 /// startup, when the previous agent might still hold the interface. The second applies after
@@ -66,6 +68,7 @@ pub struct Router {
     pub retired: RetiredCounters,
     /// The veths between the tc programs and the workers.
     pub upcalls: UpcallVeths,
+    memif: Option<MemifServer>,
 }
 
 impl Router {
@@ -92,6 +95,7 @@ impl Router {
                 native_routing: options.native_routing,
                 node_ports: options.fast_node_ports,
                 locks_all_pods: options.locks_all_pods,
+                memif: options.memif_budget.is_some(),
                 max_flows: Some(options.max_flows),
             },
             options.flows,
@@ -107,6 +111,7 @@ impl Router {
             vxlan_devices: [None; 2],
             retired: RetiredCounters::new(ports),
             upcalls: UpcallVeths::default(),
+            memif: None,
         };
         router
             .workers
@@ -115,6 +120,7 @@ impl Router {
             let (programs, workers) = (&mut router.programs, &mut router.workers);
             router.upcalls.create(&router.options, programs, workers)?;
         }
+        router.start_memif();
         Ok(router)
     }
 
@@ -212,6 +218,7 @@ impl Drop for Router {
     /// [`detach_all`](BpfDatapath::detach_all) was called. As a result, the host is unchanged if this
     /// agent fails to start.
     fn drop(&mut self) {
+        self.memif = None;
         self.programs.release_attachments();
         self.ports
             .iter()

@@ -70,6 +70,8 @@ pub struct RouterOptions {
     pub max_flows: u32,
     /// Whether the kernel may forward pods' packets only while Viaduct's nftables table exists.
     pub locks_all_pods: bool,
+    /// The most bytes of all memif clients' regions. `None` turns memif off.
+    pub memif_budget: Option<u64>,
 }
 
 /// The role of the tc programs in the datapath.

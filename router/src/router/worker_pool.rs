@@ -14,6 +14,7 @@ use super::{AttachedInterface, RouterOptions, umem_growth};
 use crate::bpf::BpfDatapath;
 use crate::counters::{PortTotals, WorkerCounters, WorkerTotals, port_totals, worker_totals};
 use crate::error::{RouterError, describe_os_error};
+use crate::memif::LinkInbox;
 use crate::rate_limit::BandwidthLimiter;
 use crate::tun::Tun;
 use crate::worker::drop_samples::DropSampleQueue;
@@ -83,17 +84,23 @@ impl WorkerPool {
             UPCALL_FRAMES
         };
         let (area, frames) = umem_growth::anchored_arena(options, frames, &self.tun, index)?;
+        let sleeper = self
+            .mailboxes
+            .get(index)
+            .map(Mailbox::sleeper)
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        let memif = options
+            .memif_budget
+            .map(|_| LinkInbox::new(ports, Arc::clone(&sleeper)));
+        let memif = memif.transpose()?.map(Arc::new);
         let shared = Arc::new(WorkerShared {
             inbox: ArrayQueue::new(INBOX_CAPACITY),
             // Every message gets a reply, and more messages may be sent before replies are read.
             outbox: ArrayQueue::new(16 * INBOX_CAPACITY),
             panic: OnceLock::new(),
             counters: WorkerCounters::new(ports),
-            sleeper: self
-                .mailboxes
-                .get(index)
-                .map(Mailbox::sleeper)
-                .ok_or(io::ErrorKind::InvalidInput)?,
+            sleeper,
+            memif,
             stop: AtomicBool::new(false),
             drops: DropSampleQueue::default(),
         });

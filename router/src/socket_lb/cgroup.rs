@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use crate::error::RouterError;
-use crate::sys::mount_cgroups;
+use crate::sys::mount_detached;
 use viaduct_mounts::find_mounts;
 
 /// Opens the root cgroup. If no suitable cgroup2 mount exists, creates a detached mount. That mount
@@ -25,8 +25,8 @@ pub(super) fn open_root() -> Result<File, RouterError> {
     if let Some(mount_point) = highest_mount(&mounts, own) {
         return File::open(mount_point).map_err(|e| RouterError::new(doing, e.to_string()));
     }
-    let mount =
-        mount_cgroups().map_err(|e| RouterError::new(doing, with_mount_hint(&e.to_string())))?;
+    let mount = mount_detached(c"cgroup2")
+        .map_err(|e| RouterError::new(doing, with_mount_hint(&e.to_string())))?;
     let root = PathBuf::from(format!("/proc/self/fd/{}", mount.as_raw_fd()));
     if own == "/" && !is_root(&root) {
         let why = "this process sees only its own cgroup and its descendants";

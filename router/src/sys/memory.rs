@@ -1,4 +1,13 @@
-//! Large zeroed allocations.
+//! Keeps unused heap memory from being resident.
+
+/// Returns the heap's free pages to the kernel. glibc keeps those that lie below a live allocation.
+pub fn trim_heap() {
+    // SAFETY: the call takes no pointer, is thread-safe and leaves allocated memory alone.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
 
 /// Allocates `len` zeroed values, whose pages become resident only when they are written. The
 /// allocator does not do that for types with a large alignment.

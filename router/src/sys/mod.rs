@@ -1,19 +1,18 @@
 //! Thin, safe wrappers of system calls.
 #![allow(unsafe_code)]
 
-mod cgroup;
 mod clock;
 mod epoll;
 mod ethtool;
 mod interface;
 mod memory;
+mod mount;
 mod socket;
 
 use std::io;
 
 use socket2::{Domain, Socket, Type};
 
-pub(crate) use self::cgroup::mount_cgroups;
 pub(crate) use self::clock::{coarse_now, minimize_timer_slack, now, short_sleep};
 pub(crate) use self::epoll::Sleeper;
 pub(crate) use self::ethtool::{
@@ -21,7 +20,9 @@ pub(crate) use self::ethtool::{
 };
 pub use self::ethtool::{DeviceDriverInfo, device_driver_info};
 pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};
+pub use self::memory::trim_heap;
 pub(crate) use self::memory::zeroed_on_demand;
+pub(crate) use self::mount::mount_detached;
 pub(crate) use self::socket::send_frame;
 pub use self::socket::{netns_cookie, receive_pressure, set_tcp_md5_key};
 

@@ -15,6 +15,7 @@ mod handoff;
 mod handoff_bench;
 mod idle;
 mod io;
+mod memif;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -32,9 +33,11 @@ pub use self::handoff_bench::HandoffPair;
 use self::idle::{IdleAction, IdlePolicy};
 use self::io::{BatchSummary, ReceivedPacket, WorkerIo};
 pub(crate) use self::io::{PortQueues, PrivateUmem};
+use self::memif::MemifLinks;
 use crate::bpf::WorkerHeartbeat;
 use crate::counters::WorkerCounters;
 use crate::forward::{Prefetched, WorkerState};
+use crate::memif::LinkInbox;
 use crate::rate_limit::BandwidthLimiter;
 use crate::sys::{self, Sleeper};
 use crate::tick::Tick;
@@ -101,10 +104,13 @@ pub(crate) struct WorkerShared {
     /// The panic message, if the worker has panicked.
     pub(crate) panic: OnceLock<String>,
     pub(crate) drops: DropSampleQueue,
+    /// `None` if memif is off.
+    pub(crate) memif: Option<Arc<LinkInbox>>,
 }
 
 pub(crate) struct Worker {
     io: WorkerIo,
+    memif: Option<MemifLinks>,
     reader: FibReader,
     exceptions: ExceptionQueue,
     state: WorkerState,
@@ -157,6 +163,7 @@ impl Worker {
     pub(crate) fn new(parts: WorkerParts) -> Self {
         let handoff = Handoff::new(parts.mailboxes, parts.index);
         Self {
+            memif: parts.shared.memif.clone().map(MemifLinks::new),
             io: WorkerIo::new(
                 parts.shared,
                 parts.area,
@@ -206,11 +213,18 @@ impl Worker {
                     self.publish_counters();
                     // Packets queued for a rate-limited pod or a busy device need a prompt retry.
                     let sleep = if self.io.has_pending_tx() { 1 } else { sleep };
-                    self.io.sleep(sleep);
+                    self.io.sleep(
+                        self.memif
+                            .as_mut()
+                            .map_or(sleep, |it| it.prepare_sleep(sleep)),
+                    );
                 }
             }
             if self.idle_policy.is_busy() {
                 self.io.unwatch();
+                if let Some(memif) = &mut self.memif {
+                    memif.set_interrupts(false);
+                }
             }
         }
     }
@@ -242,8 +256,9 @@ impl Worker {
         self.io.shared.counters.turns.add(1);
         let mut worked = self.handle_messages(tick);
         self.refresh_rates();
+        let from_memif = self.serve_memif(tick);
         worked |= self.io.receive_handoffs();
-        let mut packets = if worked { BATCH } else { 0 };
+        let mut packets = if worked { BATCH } else { from_memif };
         let links = self.io.link_count();
         // Rotate the starting port, so that scarce frames and exception slots are shared fairly.
         self.first = self.first.wrapping_add(1);

@@ -33,11 +33,11 @@ pub use self::umem::Umem;
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
 /// Size of a CPU cache line, in bytes.
-const CACHE_LINE: usize = 64;
+pub(crate) const CACHE_LINE: usize = 64;
 
 /// Prefetches a cache line. Does nothing on architectures without a stable intrinsic.
 #[inline]
-fn prefetch(at: *const u8) {
+pub(crate) fn prefetch(at: *const u8) {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: a prefetch is only a hint, and never faults on any address.
     unsafe {

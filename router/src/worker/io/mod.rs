@@ -1,6 +1,7 @@
 //! A worker's packet I/O: its frame pool, and its RX and TX queues.
 
 mod links;
+mod memif;
 mod multi_buffer;
 mod pool;
 mod private_umem;
@@ -18,6 +19,7 @@ use super::handoff::Handoff;
 use super::{BATCH, WorkerShared};
 use crate::counters::PortCounters;
 use crate::forward::Admission;
+use crate::memif::MemifSender;
 use crate::rate_limit::{BandwidthLimiter, PodDirection};
 use crate::tick::Tick;
 use crate::xsk::{FillDepth, FrameArena, FrameId, LoanBudget, UmemPacket, Xsk};
@@ -116,6 +118,10 @@ pub(super) struct WorkerIo {
     destinations: usize,
     /// The followers from the upcall veth, and whether each has to be reported as sent.
     pub(super) followers: VecDeque<(ReceivedPacket, bool)>,
+    /// The rings to the memif clients by port ID, the IDs in use, and a count of their packets.
+    memif: Vec<Option<Box<MemifSender>>>,
+    memif_ports: Vec<PortId>,
+    memif_packets: u32,
 }
 
 impl WorkerIo {
@@ -146,6 +152,9 @@ impl WorkerIo {
             watching: false,
             destinations: 0,
             followers: VecDeque::with_capacity(BATCH),
+            memif: (0..ports).map(|_| None).collect(),
+            memif_ports: Vec::with_capacity(ports),
+            memif_packets: 0,
         }
     }
 
@@ -179,7 +188,9 @@ impl WorkerIo {
     /// modulo 2^32.
     pub(super) fn rx_count(&self) -> u32 {
         let queues = self.links.iter().flat_map(|link| &link.queues);
-        queues.fold(0, |sum, xsk| sum.wrapping_add(xsk.rx_count()))
+        queues.fold(self.memif_packets, |sum, xsk| {
+            sum.wrapping_add(xsk.rx_count())
+        })
     }
 
     /// Returns the port ID of the interface at index `link` in this worker's list of interfaces.

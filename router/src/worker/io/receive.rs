@@ -150,7 +150,7 @@ impl WorkerIo {
     }
 
     #[inline]
-    fn count_received(&self, ingress: PortId, packet: &UmemPacket) {
+    pub(in crate::worker) fn count_received(&self, ingress: PortId, packet: &UmemPacket) {
         if let Some(counters) = self.counters(ingress) {
             counters.rx_packets.add(1);
             counters.rx_bytes.add(u64::from(packet.len));

@@ -48,6 +48,7 @@ impl WorkerIo {
 
     /// Allocates an empty packet that has room for `len` bytes, and the same headroom as a received
     /// packet. Returns `None` if no frame is free.
+    #[inline]
     pub(in crate::worker) fn empty_packet(&mut self, len: usize) -> Option<UmemPacket> {
         let free = if self.area.fits_frame(len) {
             &mut self.pool.free
@@ -61,8 +62,11 @@ impl WorkerIo {
     /// worker. Drops the packet if neither is possible.
     #[inline]
     pub(in crate::worker) fn send(&mut self, to: PortId, received: ReceivedPacket) {
-        if let Err(received) = self.transmit(to, received) {
-            self.hand_off(to, received);
+        if let Some(received) = self.send_to_memif(to, received)
+            && let Err(received) = self.transmit(to, received)
+        {
+            let link = self.link_index(to).and_then(|at| self.links.get(at));
+            self.hand_off(link.map(|it| it.tx_delegate), to, received);
         }
     }
 
@@ -133,23 +137,27 @@ impl WorkerIo {
             return Ok(());
         }
         self.destinations = self.destinations.saturating_add(usize::from(first));
+        self.count_sent(to, len);
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn count_sent(&self, to: PortId, len: u32) {
         if let Some(c) = self.counters(to) {
             c.tx_packets.add(1);
             c.tx_bytes.add(u64::from(len));
         }
-        Ok(())
     }
 
     /// Passes a packet to another worker, which transmits the packet on the port `to` on behalf of
     /// this worker.
-    fn hand_off(&mut self, to: PortId, received: ReceivedPacket) {
+    pub(super) fn hand_off(&mut self, via: Option<usize>, to: PortId, received: ReceivedPacket) {
         let ReceivedPacket {
             mut packet,
             ingress,
             ..
         } = received;
-        let link = self.link_index(to).and_then(|at| self.links.get(at));
-        let Some(via) = link.map(|l| l.tx_delegate) else {
+        let Some(via) = via else {
             return self.drop_packet(ingress, DropReason::UnknownPort, packet);
         };
         let frame = self.area.frame(&mut packet);
@@ -198,7 +206,8 @@ impl WorkerIo {
             admission: None,
         };
         let sent = match copied.flatten() {
-            Some(()) => self.transmit(handed.egress, received),
+            Some(()) => (self.send_to_memif(handed.egress, received))
+                .map_or(Ok(()), |it| self.transmit(handed.egress, it)),
             None => Err(received),
         };
         if let Err(ReceivedPacket { packet, .. }) = sent {
@@ -210,6 +219,7 @@ impl WorkerIo {
     /// TX rings. Returns whether any flush succeeded.
     pub(in crate::worker) fn flush(&mut self) -> bool {
         self.handoff.wake();
+        self.flush_memif();
         let mut sent = false;
         for link in &mut self.links {
             let rate = self.rates.get(usize::from(link.port.0));

@@ -1,15 +1,16 @@
-//! Mounts the cgroup2 filesystem.
+//! Mounts the kernel's own filesystems.
 
+use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr;
 
-/// Creates a detached cgroup2 mount with fsopen(2) and fsmount(2). It needs no mount point, and
+/// Creates a detached mount with fsopen(2) and fsmount(2). It needs no mount point, and
 /// lasts only while the returned descriptor is open.
 ///
 /// # Errors
 /// Returns the system call's error, which is `EPERM` without `CAP_SYS_ADMIN`.
-pub(crate) fn mount_cgroups() -> io::Result<OwnedFd> {
+pub(crate) fn mount_detached(filesystem: &CStr) -> io::Result<OwnedFd> {
     /// Constants for the mount system calls, from `include/uapi/linux/mount.h`.
     const FSOPEN_CLOEXEC: libc::c_uint = 1;
     const FSMOUNT_CLOEXEC: libc::c_uint = 1;
@@ -17,7 +18,7 @@ pub(crate) fn mount_cgroups() -> io::Result<OwnedFd> {
     let none = ptr::null::<libc::c_void>();
     // SAFETY: fsopen(2) reads the name, which is NUL-terminated.
     let context = into_owned_fd(unsafe {
-        libc::syscall(libc::SYS_fsopen, c"cgroup2".as_ptr(), FSOPEN_CLOEXEC)
+        libc::syscall(libc::SYS_fsopen, filesystem.as_ptr(), FSOPEN_CLOEXEC)
     })?;
     let at = context.as_raw_fd();
     // SAFETY: fsconfig(2) takes no pointers with this command.

@@ -1,0 +1,118 @@
+//! Reads the flow of a *plain* packet: unfragmented TCP or UDP, without IP options or extensions.
+
+use viaduct_encap::ethernet::HEADER_LEN as ETHERNET;
+use viaduct_encap::layout::{ipv4, ipv6};
+use zerocopy::FromZeros;
+
+use crate::flow_cache::{TCP, UDP, read_at, words_equal};
+
+const TCP_FLAGS: usize = 13;
+const ACK: u8 = 0x10;
+const SYN_FIN_RST: u8 = 0x07;
+
+/// One direction of a flow.
+#[derive(Clone, Copy, Debug, FromZeros)]
+pub(super) struct FlowId {
+    /// The source and the destination, with IPv4 in its mapped form.
+    pub(super) addresses: [u64; 4],
+    /// From the top: the VNI, the protocol, the source port and the destination port.
+    rest: u64,
+}
+
+impl FlowId {
+    #[inline]
+    pub(super) fn equals(&self, other: &Self) -> bool {
+        self.rest == other.rest && words_equal(&self.addresses, &other.addresses)
+    }
+
+    #[inline]
+    pub(super) const fn ports(&self) -> [u16; 2] {
+        [
+            (self.rest >> 16 & 0xffff) as u16,
+            (self.rest & 0xffff) as u16,
+        ]
+    }
+
+    #[inline]
+    pub(super) const fn protocol_and_vni(&self) -> (u8, u32) {
+        ((self.rest >> 32 & 0xff) as u8, (self.rest >> 40) as u32)
+    }
+
+    /// Returns a hash whose high bits are well mixed.
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "it folds both halves")]
+    pub(super) fn hash(&self, seeds: [u64; 4]) -> u64 {
+        let mix = |a: u64, b: u64| {
+            let product = u128::from(a) * u128::from(b);
+            product as u64 ^ (product >> 64) as u64
+        };
+        let [a, b, c, d] = self.addresses;
+        let folded = mix(a ^ b ^ seeds[0], d ^ seeds[1]) ^ mix(self.rest ^ seeds[2], c ^ seeds[3]);
+        mix(folded, 0x9e37_79b9_7f4a_7c15)
+    }
+}
+
+pub(super) struct PlainPacket {
+    pub(super) flow: FlowId,
+    /// The IP packet's length.
+    pub(super) len: u16,
+    /// Whether it may change a connection's state, or expires at this node.
+    pub(super) needs_tracking: bool,
+}
+
+impl PlainPacket {
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "each caller needs only some fields")]
+    pub(super) fn parse(frame: &[u8], vni: u32) -> Option<Self> {
+        let (&[.., kind_high, kind_low], ip) = frame.split_first_chunk::<ETHERNET>()?;
+        let mapped = |[a, b, c, d]: [u8; 4]| u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]);
+        let (addresses, len, [ttl, protocol], l4) = match [kind_high, kind_low] {
+            [8, 0] => {
+                let header = ip.first_chunk::<{ ipv4::HEADER_LEN }>()?;
+                let fragment = u16::from_be_bytes(read_at(header, ipv4::FRAGMENT)) & 0x3fff;
+                if header[0] != ipv4::VERSION_IHL || fragment != 0 {
+                    return None;
+                }
+                let address = |at| mapped(read_at(header, ipv4::SOURCE + at));
+                let len = u16::from_be_bytes(read_at(header, ipv4::TOTAL_LEN));
+                let l4 = ip.get(ipv4::HEADER_LEN..len.into())?;
+                (
+                    [0, address(0), 0, address(4)],
+                    len,
+                    read_at(header, ipv4::TTL),
+                    l4,
+                )
+            }
+            [0x86, 0xdd] => {
+                let header = ip.first_chunk::<{ ipv6::HEADER_LEN }>()?;
+                let word = |at| u64::from_ne_bytes(read_at(header, at));
+                // A mapped address would share the lease of an IPv4 flow.
+                if word(8) == 0 || word(24) == 0 {
+                    return None;
+                }
+                let [high, low, protocol, hop_limit] = read_at(header, 4);
+                let len = u16::from_be_bytes([high, low]).checked_add(40)?;
+                let l4 = ip.get(ipv6::HEADER_LEN..len.into())?;
+                (
+                    [word(8), word(16), word(24), word(32)],
+                    len,
+                    [hop_limit, protocol],
+                    l4,
+                )
+            }
+            _ => return None,
+        };
+        let ports = u32::from_be_bytes(read_at(l4.first_chunk::<8>()?, 0));
+        let changes_state = match protocol {
+            UDP => false,
+            TCP => l4.first_chunk::<20>()?[TCP_FLAGS] & (ACK | SYN_FIN_RST) != ACK,
+            _ => return None,
+        };
+        let rest = u64::from(vni) << 40 | u64::from(protocol) << 32 | u64::from(ports);
+        Some(Self {
+            flow: FlowId { addresses, rest },
+            len,
+            needs_tracking: changes_state || ttl <= 1,
+        })
+    }
+}

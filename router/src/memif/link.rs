@@ -1,0 +1,227 @@
+//! One worker's share of a connection.
+#![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::panic)]
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use crossbeam::channel::Sender;
+use crossbeam::queue::ArrayQueue;
+use rustix::event::epoll;
+
+use super::flow_id::PlainPacket;
+use super::interrupt::Interrupter;
+use super::leases::Leases;
+use super::neighbour;
+use super::port::PortState;
+use super::ring::Ring;
+use crate::drop_reason::DropReason;
+use crate::flow_cache::UDP;
+use crate::sys::Sleeper;
+
+/// The state of a connection that all workers share.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) is_closed: AtomicBool,
+    /// The client's last source MAC, in the first bytes.
+    pub(super) client_mac: AtomicU64,
+    pub(super) interrupter: Arc<Interrupter>,
+}
+
+impl Connection {
+    pub(super) fn set_client_mac(&self, [a, b, c, d, e, f]: [u8; 6]) {
+        let mac = u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]);
+        if self.client_mac.load(Relaxed) != mac {
+            self.client_mac.store(mac, Relaxed);
+        }
+    }
+
+    #[inline]
+    fn acquire(&self, ring: &mut Ring) {
+        if !ring.acquire() {
+            self.is_closed.store(true, Relaxed);
+        }
+    }
+}
+
+/// A worker's new links, and the events of those that it has.
+#[derive(Debug)]
+pub(crate) struct LinkInbox {
+    pub(crate) links: ArrayQueue<MemifLink>,
+    /// An epoll set of the links' files. A TAP queue's event has its port ID, and an interrupt's has
+    /// no valid one.
+    pub(crate) events: OwnedFd,
+    pub(super) sleeper: Arc<Sleeper>,
+}
+
+impl LinkInbox {
+    pub(crate) fn new(ports: usize, sleeper: Arc<Sleeper>) -> io::Result<Self> {
+        let events = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        sleeper.watch(events.as_raw_fd())?;
+        Ok(Self {
+            links: ArrayQueue::new(ports),
+            events,
+            sleeper,
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct MemifLink {
+    pub(crate) receiver: Box<MemifReceiver>,
+    pub(crate) sender: Box<MemifSender>,
+}
+
+impl MemifLink {
+    /// Returns the link to its port's thread, because closing and unmapping take time.
+    pub(crate) fn give_back(mut self) {
+        self.sender.flush();
+        // The channel has room for all links.
+        let _ = self.receiver.owner.clone().try_send(self);
+    }
+}
+
+/// The rings from the client, and a queue of the ordinary path.
+#[derive(Debug)]
+pub(crate) struct MemifReceiver {
+    pub(crate) port: Arc<PortState>,
+    pub(super) connection: Arc<Connection>,
+    pub(crate) rings: Vec<Ring>,
+    pub(crate) leases: Leases,
+    pub(crate) tap: Arc<File>,
+    /// The iterations for which the worker skips the rings.
+    pub(crate) pause: u64,
+    pub(super) owner: Sender<MemifLink>,
+}
+
+impl MemifReceiver {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.connection.is_closed.load(Relaxed) || self.port.is_removed.load(Relaxed)
+    }
+
+    /// Looks for new packets, and returns whether any wait.
+    #[inline]
+    pub(crate) fn poll(&mut self) -> bool {
+        self.rings.iter_mut().fold(false, |any, ring| {
+            self.connection.acquire(ring);
+            any || ring.available() > 0
+        })
+    }
+
+    pub(crate) fn set_interrupts(&self, is_enabled: bool) {
+        self.rings
+            .iter()
+            .for_each(|it| it.set_interrupts(is_enabled));
+    }
+
+    pub(crate) fn learn_mac(&self, frame: &[u8]) {
+        if let Some(mac) = frame.get(6..).and_then(<[u8]>::first_chunk) {
+            self.connection.set_client_mac(*mac);
+        }
+    }
+
+    /// Gives a frame the MACs of the pod's veth.
+    #[inline]
+    pub(crate) fn set_macs(&self, frame: &mut [u8]) {
+        if !self.port.is_underlay()
+            && let Some(([destination, source], _)) =
+                frame.get_mut(..12).map(<[u8]>::as_chunks_mut::<6>)
+        {
+            *source = self.port.config.mac.0;
+            if destination[0] & 1 == 0 {
+                *destination = self.port.config.gateway_mac.0;
+            }
+        }
+    }
+
+    /// Sends a frame by the ordinary path. Returns false if that fails.
+    pub(crate) fn send_ordinary(&self, frame: &[u8]) -> bool {
+        self.port.rx_ordinary.fetch_add(1, Relaxed);
+        // The fast path leaves padded frames to the kernel.
+        let unpadded =
+            PlainPacket::parse(frame, 0).and_then(|it| frame.get(..usize::from(it.len) + 14));
+        (&*self.tap).write(unpadded.unwrap_or(frame)).is_ok()
+    }
+}
+
+/// The rings to the client.
+#[derive(Debug)]
+pub(crate) struct MemifSender {
+    pub(crate) port: Arc<PortState>,
+    pub(super) connection: Arc<Connection>,
+    pub(super) rings: Vec<(Ring, OwnedFd)>,
+    /// The worker that sends for this one, if this one has no ring.
+    pub(crate) delegate: Option<usize>,
+    /// The packets since the last flush.
+    pub(super) queued: u64,
+}
+
+impl MemifSender {
+    /// Returns whether a frame for the pod goes straight to the client. The ordinary path sorts out
+    /// the others, and enforces a bandwidth limit.
+    #[inline]
+    pub(crate) fn accepts(&self, frame: &[u8], is_limited: bool) -> bool {
+        if self.port.is_underlay() {
+            return true;
+        }
+        // The port ID may belong to another pod already.
+        frame.first_chunk() == Some(&self.port.config.mac.0)
+            && match PlainPacket::parse(frame, 0) {
+                Some(PlainPacket { flow, .. }) => {
+                    !is_limited
+                        && self
+                            .port
+                            .has_port(flow.protocol_and_vni().0 == UDP, flow.ports()[1])
+                }
+                None => neighbour::is_reply(frame),
+            }
+    }
+
+    /// Copies a frame to its flow's ring.
+    #[inline]
+    pub(crate) fn send(&mut self, frame: &mut [u8]) -> Result<(), DropReason> {
+        let queue = if self.rings.len() > 1 {
+            self.select_ring(frame)
+        } else {
+            0
+        };
+        let (ring, _) = self.rings.get_mut(queue).ok_or(DropReason::UnknownPort)?;
+        let [mac @ .., _, _] = self.connection.client_mac.load(Relaxed).to_ne_bytes();
+        if !self.port.is_underlay()
+            && let Some(destination) = frame.first_chunk_mut()
+        {
+            *destination = mac;
+        }
+        if usize::from(ring.available()) < super::ring::MAX_CHAIN {
+            self.connection.acquire(ring);
+        }
+        ring.write(frame)?;
+        self.queued += 1;
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn select_ring(&self, frame: &[u8]) -> usize {
+        let hash = PlainPacket::parse(frame, 0).map_or(0, |it| it.flow.hash([1, 3, 5, 7]));
+        ((hash >> 48) as usize * self.rings.len()) >> 16
+    }
+
+    /// Publishes the queued frames, and wakes the client if it sleeps.
+    #[inline]
+    pub(crate) fn flush(&mut self) {
+        if self.queued == 0 {
+            return;
+        }
+        self.port
+            .tx_packets
+            .fetch_add(std::mem::take(&mut self.queued), Relaxed);
+        for (ring, interrupt) in &mut self.rings {
+            if ring.release() && ring.wants_interrupt() {
+                self.connection.interrupter.signal(interrupt);
+            }
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! memif: a pod exchanges packets with the workers through shared memory.
+//!
+//! This is version 2.0 of the protocol of VPP and DPDK, in Ethernet mode. The agent is the server,
+//! and trusts nothing that the client sends or shares.
+//!
+//! - `server` runs one thread per port, which accepts a client and checks its `handshake`.
+//! - Each worker gets a `link` with its share of the `ring`s.
+//! - A packet takes the pod's *ordinary path*, through its veth (`ordinary_path`), unless the flow
+//!   table has granted the worker a lease on its flow (`leases`).
+
+mod client;
+mod flow_id;
+mod handshake;
+mod interrupt;
+mod leases;
+mod link;
+mod message;
+mod neighbour;
+mod ordinary_path;
+mod port;
+mod region;
+mod ring;
+mod server;
+#[cfg(test)]
+mod tests;
+
+pub use self::client::{Client, ClientOptions};
+pub(crate) use self::leases::{Decision, LeaseLookup};
+pub(crate) use self::link::{LinkInbox, MemifLink, MemifReceiver, MemifSender};
+pub use self::message::Message;
+pub(crate) use self::neighbour::answer_neighbour_request;
+pub use self::port::{MemifPort, MemifStatus};
+pub(crate) use self::server::MemifServer;
+pub use self::server::SOCKET_NAME;

@@ -1,0 +1,153 @@
+//! Joins a memif port to the pod's veth, through a TAP device in the pod's network namespace.
+//!
+//! A frame that a worker writes leaves the pod like one from a socket, so every protection and
+//! feature applies to it. `router/bpf/memif_tap.bpf.c` steers both directions. All of this runs on
+//! a thread in that namespace.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::if_nametoindex;
+use rustix::fs::{Mode, OFlags, openat};
+
+use super::port::{MemifPort, PortState};
+use crate::bpf::load_memif_steering;
+use crate::clsact::{self, TcDirection, TcFilter};
+use crate::rtnetlink::{ACKED, rtnetlink};
+use crate::sys;
+use crate::tun::open_queue;
+use crate::upcall::{bring_up, message};
+
+const TAP_NAME: &str = "viaduct-memif";
+const FILTER_OWNER: &str = "memif";
+const RESERVED_PORTS: &str = "sys/net/ipv4/ip_local_reserved_ports";
+const QUEUE_LEN: u32 = 4096;
+/// The ephemeral ports that the pod's sockets keep in any case.
+const MIN_EPHEMERAL_PORTS: usize = 1024;
+
+/// Returns the index of the pod's end of its veth.
+pub(super) fn find_interface(pod: &MemifPort) -> io::Result<u32> {
+    let links = getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
+    let found = links
+        .filter(|it| it.addr() == Some(pod.mac.0))
+        .find_map(|it| it.ifindex().try_into().ok());
+    found.ok_or_else(|| io::Error::other(format!("it has no interface with the MAC {}", pod.mac)))
+}
+
+/// Keeps the kernel from picking the client's ports as source ports, whose replies it would miss.
+pub(super) fn reserve_ports(pod: &MemifPort) -> io::Result<()> {
+    let read_ranges = |path: &str| {
+        // The kernel returns a sysctl's value only to the first read.
+        let mut text = vec![0; 65_536];
+        let len = File::open(Path::new("/proc").join(path))?.read(&mut text)?;
+        let text = String::from_utf8_lossy(&text[..len]);
+        let ranges = text.trim().split(',').filter_map(|range| {
+            let (first, last) = range.split_once(['-', '\t']).unwrap_or((range, range));
+            Some(first.parse::<u16>().ok()?..=last.parse().ok()?)
+        });
+        io::Result::Ok(ranges.collect::<Vec<_>>())
+    };
+    let ephemeral = read_ranges("sys/net/ipv4/ip_local_port_range")?;
+    let count_free = |reserved: &[RangeInclusive<u16>]| {
+        let ports = ephemeral.iter().cloned().flatten();
+        ports
+            .filter(|port| !reserved.iter().any(|it| it.contains(port)))
+            .count()
+    };
+    let before = read_ranges(RESERVED_PORTS)?;
+    let after = [&before[..], &pod.tcp, &pod.udp].concat();
+    if !(MIN_EPHEMERAL_PORTS..count_free(&before)).contains(&count_free(&after)) {
+        return Ok(());
+    }
+    // A container's /proc/sys is read-only, and a mount of the host's shows the host's namespace.
+    let proc = sys::mount_detached(c"proc").or_else(|_| File::open("/proc").map(Into::into))?;
+    let file = openat(
+        &proc,
+        RESERVED_PORTS,
+        OFlags::WRONLY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    let list: Vec<_> = after
+        .iter()
+        .map(|it| format!("{}-{}", it.start(), it.end()))
+        .collect();
+    File::from(file).write_all(list.join(",").as_bytes())
+}
+
+/// The steering to a TAP device. That lasts until its last queue is closed.
+pub(super) struct OrdinaryPath(Option<TcFilter>);
+
+impl OrdinaryPath {
+    /// Creates the device, and returns its queues.
+    pub(super) fn open(
+        port: &PortState,
+        interface: u32,
+        queues: usize,
+    ) -> io::Result<(Self, Vec<File>)> {
+        let flags = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_MULTI_QUEUE;
+        let open = |queue| {
+            let flags = if queue == 0 {
+                flags | libc::IFF_TUN_EXCL
+            } else {
+                flags
+            };
+            open_queue(TAP_NAME, flags)
+                .map(|it| it.0)
+                .map_err(io::Error::other)
+        };
+        let queues = (0..queues).map(open).collect::<io::Result<_>>()?;
+        let tap = if_nametoindex(TAP_NAME)?;
+        let program = load_memif_steering(tap, interface, port.is_underlay(), &port.port_bits);
+        let program = program.map_err(io::Error::other)?;
+        clsact::attach_to_owned_device(tap, program.as_fd())?;
+        message(libc::RTM_SETLINK, ACKED, tap, 0)
+            .attribute(libc::IFLA_TXQLEN, &QUEUE_LEN.to_ne_bytes())
+            .send(&mut rtnetlink()?)?;
+        bring_up(tap)?;
+        let attach = || {
+            clsact::attach(
+                interface,
+                TcDirection::Ingress,
+                FILTER_OWNER,
+                program.as_fd(),
+                true,
+            )
+        };
+        Ok((
+            Self((!port.is_underlay()).then(attach).transpose()?),
+            queues,
+        ))
+    }
+}
+
+impl Drop for OrdinaryPath {
+    fn drop(&mut self) {
+        // A filter that stays passes all packets once the device is gone.
+        let _ = self.0.as_ref().map(TcFilter::remove);
+    }
+}
+
+/// Removes the filter that a previous agent has left.
+pub(super) fn remove_stale_filter(interface: u32) -> io::Result<()> {
+    let filters = clsact::list(interface, TcDirection::Ingress)?;
+    filters
+        .iter()
+        .filter(|it| it.owner() == FILTER_OWNER)
+        .try_for_each(TcFilter::remove)
+}
+
+/// Returns the number of frames that have found the device's queues full.
+pub(super) fn queue_drops() -> Option<u64> {
+    let devices = fs::read_to_string("/proc/thread-self/net/dev").ok()?;
+    devices
+        .split_once(&format!("{TAP_NAME}:"))?
+        .1
+        .split_whitespace()
+        .nth(11)?
+        .parse()
+        .ok()
+}

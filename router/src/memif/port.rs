@@ -1,0 +1,128 @@
+//! The configuration and the state of a pod's memif port.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use viaduct_encap::MacAddr;
+use viaduct_fib::PortId;
+
+/// A pod interface that has a memif port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemifPort {
+    /// The interface's ID.
+    pub port: PortId,
+    /// The index of the veth's host end.
+    pub ifindex: u32,
+    /// The pod's network namespace.
+    pub namespace: PathBuf,
+    /// The MAC of the veth's end in that namespace.
+    pub mac: MacAddr,
+    /// The MAC of the host end.
+    pub gateway_mac: MacAddr,
+    /// The pod's IPs.
+    pub addresses: Vec<IpAddr>,
+    /// The TCP ports whose packets the client receives.
+    pub tcp: Vec<RangeInclusive<u16>>,
+    /// The UDP ports whose packets the client receives.
+    pub udp: Vec<RangeInclusive<u16>>,
+}
+
+/// The state and the counters of a memif port.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemifStatus {
+    /// Whether the socket listens.
+    pub listening: bool,
+    /// The reason why it does not. The agent keeps trying.
+    pub error: Option<String>,
+    /// The name of the connected client.
+    pub client: Option<String>,
+    /// The worker of each ring from the pod.
+    pub rx_workers: Vec<usize>,
+    /// The worker of each ring to the pod.
+    pub tx_workers: Vec<usize>,
+    /// The size of the client's regions.
+    pub region_bytes: u64,
+    /// The packets from the pod.
+    pub rx_packets: u64,
+    /// Those of them that took the ordinary path.
+    pub rx_ordinary: u64,
+    /// The packets to the pod.
+    pub tx_packets: u64,
+    /// Those of them that took the ordinary path.
+    pub tx_ordinary: u64,
+    /// The packets to the pod that found the ordinary path's queue full.
+    pub tap_drops: u64,
+    /// The ended and refused connections, by reason.
+    pub disconnects: BTreeMap<&'static str, u64>,
+    /// The description of the last one.
+    pub last_disconnect: Option<String>,
+}
+
+/// A port's state, which its thread shares with the workers and the control plane.
+#[derive(Debug)]
+pub(crate) struct PortState {
+    pub(crate) config: MemifPort,
+    /// One bit for each TCP port, and then for each UDP port.
+    pub(super) port_bits: Vec<u8>,
+    pub(super) is_removed: AtomicBool,
+    pub(crate) rx_packets: AtomicU64,
+    pub(super) rx_ordinary: AtomicU64,
+    pub(super) tx_packets: AtomicU64,
+    pub(crate) tx_ordinary: AtomicU64,
+    /// Workers never lock it.
+    status: Mutex<MemifStatus>,
+}
+
+impl PortState {
+    pub(super) fn new(config: MemifPort) -> Self {
+        let mut port_bits = vec![0; 2 * 8192];
+        for (bits, ranges) in port_bits.chunks_mut(8192).zip([&config.tcp, &config.udp]) {
+            for port in ranges.iter().cloned().flatten() {
+                bits[usize::from(port / 8)] |= 1 << (port % 8);
+            }
+        }
+        Self {
+            config,
+            port_bits,
+            is_removed: false.into(),
+            rx_packets: 0.into(),
+            rx_ordinary: 0.into(),
+            tx_packets: 0.into(),
+            tx_ordinary: 0.into(),
+            status: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the port stands in for the NIC, as in benchmarks.
+    #[inline]
+    pub(crate) fn is_underlay(&self) -> bool {
+        self.config.port == PortId::UNDERLAY
+    }
+
+    #[inline]
+    pub(super) fn has_port(&self, is_udp: bool, port: u16) -> bool {
+        let bits = self
+            .port_bits
+            .get(usize::from(is_udp) * 8192 + usize::from(port / 8));
+        bits.is_some_and(|it| it >> (port % 8) & 1 != 0)
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, MemifStatus> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn status(&self) -> MemifStatus {
+        MemifStatus {
+            rx_ordinary: self.rx_ordinary.load(Relaxed),
+            rx_packets: self.rx_packets.load(Relaxed),
+            tx_ordinary: self.tx_ordinary.load(Relaxed),
+            tx_packets: self.tx_packets.load(Relaxed),
+            ..self.lock().clone()
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Seeded fuzzing of the handshake and the rings, on real memfds.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::client::sealed_memory;
+use super::handshake::{Budget, Handshake};
+use super::interrupt::Interrupter;
+use super::message::Message;
+use super::region::Region;
+use super::ring::{COOKIE, Ring};
+
+/// The region's size. Its file goes on with `BEYOND` bytes, in the same page.
+const SIZE: u32 = 2000;
+const BEYOND: u8 = 0xee;
+
+fn memory() -> File {
+    let file = sealed_memory(4096).unwrap();
+    file.write_all_at(&COOKIE.to_ne_bytes(), 0).unwrap();
+    file.write_all_at(&[BEYOND; 2000], SIZE.into()).unwrap();
+    file
+}
+
+fn contents(file: &File) -> Vec<u8> {
+    let mut bytes = vec![0; 4000];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    bytes
+}
+
+fn number() -> impl Strategy<Value = u32> {
+    prop_oneof![8 => 0..SIZE / 2, 2 => 0..SIZE + 2, 1 => u32::MAX - SIZE.., 1 => any::<u32>()]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(91),
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(2000)
+    })]
+
+    #[test]
+    fn a_ring_stays_within_its_region(
+        descriptors in vec((any::<bool>(), prop::bool::weighted(0.05), number(), number()), 16),
+        head in prop_oneof![0..18u16, any::<u16>()],
+        room in 0..3000usize,
+    ) {
+        let file = memory();
+        for (at, &(next, region, len, offset)) in (128..).step_by(16).zip(&descriptors) {
+            let fields = [next, region].map(|it| u16::from(it).to_ne_bytes()).concat();
+            let fields = [fields, [len, offset].map(u32::to_ne_bytes).concat()].concat();
+            file.write_all_at(&fields, at).unwrap();
+        }
+        let regions: Arc<[Region]> = Arc::new([Region::map(file.as_fd(), SIZE.into()).unwrap()]);
+        let [mut reader, mut writer] = [(); 2].map(|()| Ring::new(&regions, 0, 0, 4).unwrap());
+        reader.header().head.store(head, Relaxed);
+        prop_assert_eq!([reader.acquire(), writer.acquire()], [head <= 16; 2]);
+        let bytes = contents(&file);
+        for chain in descriptors[..reader.available().into()].split_inclusive(|it| !it.0) {
+            let parts = chain.iter().map(|&(_, region, len, offset)| {
+                let rest = bytes[..SIZE as usize].get(offset as usize..)?;
+                rest.get(..len as usize).filter(|_| !region)
+            });
+            let parts = parts.collect::<Option<Vec<_>>>().filter(|_| !chain[chain.len() - 1].0);
+            let (expected, mut copy) = (parts.map(|it| it.concat()), vec![0; room]);
+            prop_assert_eq!(reader.read(&mut copy), expected.as_ref().map(Vec::len));
+            prop_assert!(expected.iter().flatten().zip(&copy).all(|(a, b)| a == b));
+        }
+        prop_assert_eq!(reader.available(), 0);
+        let written = (0..20).filter(|_| writer.write(&vec![0; room]).is_ok()).count();
+        prop_assert!(written <= head.into());
+        prop_assert!(contents(&file)[SIZE as usize..].iter().all(|it| *it == BEYOND));
+    }
+
+    #[test]
+    fn a_mutated_handshake_is_refused_or_sound(
+        edits in vec((0..5usize, 0..16usize, prop_oneof![0..9u8, any::<u8>()]), 0..3),
+        swaps in vec((0..5usize, 0..5usize), 0..2),
+        without_file in 0..20usize,
+    ) {
+        let ring = |from_client| {
+            Message::AddRing { from_client, index: 0, region: 0, offset: 0, log2_size: 4 }
+        };
+        let init = Message::Init { version: Message::VERSION, mode: 0, name: "a\x1b".into() };
+        let region = Message::AddRegion { index: 0, size: SIZE.into() };
+        let valid = [init, region, ring(true), ring(false), Message::Connect].map(|it| it.encode());
+        let mut script = valid;
+        for (message, at, byte) in edits {
+            script[message][at] = byte;
+        }
+        for (a, b) in swaps {
+            script.swap(a, b);
+        }
+        let budget = Budget { limit: 1 << 20, used: 0.into() };
+        let mut handshake = Handshake::new(&budget);
+        let mut results = script.iter().enumerate().map(|(number, bytes)| {
+            let file = (number != without_file).then(|| memory().into());
+            handshake.handle(Message::decode(bytes)?, file).ok()
+        });
+        if results.find(|it| *it != Some(false)) == Some(Some(true)) {
+            prop_assert_eq!(handshake.client.as_deref(), Some("a?"));
+            prop_assert!(handshake.region_bytes <= 4096);
+            for rings in [&handshake.from_client, &handshake.to_client] {
+                prop_assert!(128 + 16 * u64::from(rings[0].0.size()) <= handshake.region_bytes);
+            }
+        } else {
+            prop_assert!(script != valid || (1..4).contains(&without_file));
+        }
+        drop(handshake);
+        prop_assert_eq!(budget.used.load(Relaxed), 0);
+    }
+}
+
+#[test]
+fn an_interrupt_never_blocks() {
+    let interrupter = Interrupter::new().unwrap();
+    let blocking = eventfd(0, EventfdFlags::empty()).unwrap();
+    let (mut file, mut count) = (File::from(blocking.try_clone().unwrap()), [0; 8]);
+    assert!((0..5000).all(|_| interrupter.signal(&blocking)));
+    file.read_exact(&mut count).unwrap();
+    assert_eq!(u64::from_ne_bytes(count), 5000);
+    file.write_all(&(u64::MAX - 1).to_ne_bytes()).unwrap();
+    assert!(interrupter.signal(&blocking));
+    assert!(!interrupter.signal(&memory().into()));
+}

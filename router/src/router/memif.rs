@@ -1,0 +1,47 @@
+//! The control plane's API to the memif ports.
+
+use viaduct_fib::PortId;
+
+use super::Router;
+use crate::memif::{MemifPort, MemifServer, MemifStatus};
+
+/// With this environment variable, a memif client can stand in for the NIC. It is for benchmarks.
+const UNDERLAY_VARIABLE: &str = "VIADUCT_MEMIF_UNDERLAY";
+
+impl Router {
+    pub(super) fn start_memif(&mut self) {
+        self.memif = self.options.memif_budget.map(|budget| {
+            let inboxes = self.workers.iter().filter_map(|it| it.shared.memif.clone());
+            let programs = self.programs.load_lease_programs(self.workers.len());
+            MemifServer::new(budget, inboxes.collect(), programs)
+        });
+    }
+
+    /// Opens these memif ports, and closes all others. A changed port loses its client.
+    pub fn set_memif_ports(&mut self, mut ports: Vec<MemifPort>) {
+        ports.extend(self.stand_in());
+        if let Some(server) = &mut self.memif {
+            server.set_ports(ports);
+        }
+    }
+
+    /// Returns the state of an interface's memif port, if it has one.
+    pub fn memif_status(&self, port: PortId) -> Option<MemifStatus> {
+        self.memif.as_ref()?.status(port)
+    }
+
+    fn stand_in(&self) -> Option<MemifPort> {
+        std::env::var_os(UNDERLAY_VARIABLE)?;
+        let underlay = self.attached(PortId::UNDERLAY)?;
+        Some(MemifPort {
+            port: PortId::UNDERLAY,
+            ifindex: underlay.ifindex,
+            namespace: "/proc/self/ns/net".into(),
+            mac: underlay.own_mac?,
+            gateway_mac: underlay.own_mac?,
+            addresses: Vec::new(),
+            tcp: Vec::new(),
+            udp: Vec::new(),
+        })
+    }
+}

@@ -1,0 +1,83 @@
+//! Sends packets to memif clients.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use viaduct_fib::PortId;
+
+use super::{ReceivedPacket, WorkerIo};
+use crate::memif::MemifSender;
+use crate::xsk::UmemPacket;
+
+impl WorkerIo {
+    pub(in crate::worker) fn add_memif(&mut self, sender: Box<MemifSender>) {
+        let port = sender.port.config.port;
+        if let Some(slot) = self.memif.get_mut(usize::from(port.0)) {
+            *slot = Some(sender);
+            self.memif_ports.push(port);
+        }
+    }
+
+    pub(in crate::worker) fn remove_memif(&mut self, port: PortId) -> Option<Box<MemifSender>> {
+        self.memif_ports.retain(|it| *it != port);
+        self.memif.get_mut(usize::from(port.0))?.take()
+    }
+
+    /// Adds packets to the rate by which the worker decides whether to sleep.
+    pub(in crate::worker) fn count_memif(&mut self, packets: usize) {
+        self.memif_packets = self
+            .memif_packets
+            .wrapping_add(packets.try_into().unwrap_or(0));
+    }
+
+    /// Sends a packet to the client of the port `to`. Returns the packet if it is for the veth.
+    #[inline]
+    pub(super) fn send_to_memif(
+        &mut self,
+        to: PortId,
+        mut received: ReceivedPacket,
+    ) -> Option<ReceivedPacket> {
+        let (Some(Some(sender)), Some(rate)) = (
+            self.memif.get_mut(usize::from(to.0)),
+            self.rates.get(usize::from(to.0)),
+        ) else {
+            return Some(received);
+        };
+        let Some(mut frame) = self.area.frame(&mut received.packet) else {
+            return Some(received);
+        };
+        let frame = frame.packet();
+        if !sender.accepts(frame, rate.is_some()) {
+            return Some(received);
+        }
+        if let via @ Some(_) = sender.delegate {
+            self.hand_off(via, to, received);
+        } else if let Err(reason) = sender.send(frame) {
+            self.drop_packet(to, reason, received.packet);
+        } else {
+            self.count_sent(to, received.packet.len);
+            self.release(received.packet);
+        }
+        None
+    }
+
+    /// Copies a frame from the ordinary path, which has counted it as delivered, to the client.
+    pub(in crate::worker) fn deliver_ordinary(&mut self, to: PortId, packet: &mut UmemPacket) {
+        let Some(Some(sender)) = self.memif.get_mut(usize::from(to.0)) else {
+            return;
+        };
+        if let Some(Err(reason)) = self.area.edit(packet, |frame| sender.send(frame.packet())) {
+            self.counters(to).inspect(|it| it.originated.add(1));
+            self.count_drop(to, reason, packet);
+        } else {
+            sender.port.tx_ordinary.fetch_add(1, Relaxed);
+        }
+    }
+
+    pub(super) fn flush_memif(&mut self) {
+        for port in &self.memif_ports {
+            if let Some(Some(sender)) = self.memif.get_mut(usize::from(port.0)) {
+                sender.flush();
+            }
+        }
+    }
+}

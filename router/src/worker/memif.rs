@@ -1,0 +1,309 @@
+//! Serves a worker's memif links: the rings from the clients, and the ordinary path to them.
+
+use std::io::Read;
+use std::mem::{self, MaybeUninit};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use rustix::event::{Timespec, epoll};
+use viaduct_fib::PortId;
+
+use super::batch::BatchContext;
+use super::io::{ReceivedPacket, WorkerIo};
+use super::{BATCH, MAX_EXCEPTIONS, PREFETCH_BATCH, Worker};
+use crate::drop_reason::DropReason;
+use crate::forward::Prefetched;
+use crate::memif::{
+    Decision, LeaseLookup, LinkInbox, MemifLink, MemifReceiver, answer_neighbour_request,
+};
+use crate::sys;
+use crate::tick::Tick;
+use crate::xsk::UmemPacket;
+
+/// The most packets that are taken from one client in an iteration.
+const MEMIF_BATCH: usize = 256;
+/// The nanoseconds that such a batch may take. A client skips an iteration for each further one.
+const TIME_SLICE: u64 = 30_000;
+const MAX_PAUSE: u64 = 32;
+
+/// The receiving halves of a worker's links. `WorkerIo` has the sending halves.
+pub(super) struct MemifLinks {
+    inbox: Arc<LinkInbox>,
+    receivers: Vec<Box<MemifReceiver>>,
+    /// Scratch space for copied packets.
+    copied: Vec<(UmemPacket, LeaseLookup)>,
+    has_interrupts: bool,
+}
+
+impl MemifLinks {
+    pub(super) fn new(inbox: Arc<LinkInbox>) -> Self {
+        Self {
+            receivers: Vec::with_capacity(inbox.links.capacity()),
+            copied: Vec::with_capacity(PREFETCH_BATCH),
+            inbox,
+            has_interrupts: false,
+        }
+    }
+
+    /// Returns whether that is a change for any client.
+    pub(super) fn set_interrupts(&mut self, is_enabled: bool) -> bool {
+        if mem::replace(&mut self.has_interrupts, is_enabled) == is_enabled {
+            return false;
+        }
+        self.receivers
+            .iter()
+            .for_each(|it| it.set_interrupts(is_enabled));
+        !self.receivers.is_empty()
+    }
+
+    /// Enables interrupts, and returns how many milliseconds the worker may sleep.
+    pub(super) fn prepare_sleep(&mut self, timeout: i32) -> i32 {
+        // DPDK reads the flag without a fence, so it can miss a change.
+        let timeout = if self.set_interrupts(true) {
+            1
+        } else {
+            timeout
+        };
+        if self.receivers.iter_mut().any(|it| it.poll()) {
+            0
+        } else {
+            timeout
+        }
+    }
+
+    /// Gives back the links of closed connections, and takes new ones.
+    fn update(&mut self, io: &mut WorkerIo) {
+        loop {
+            // A port's previous link is closed before its next one is queued.
+            let new = self.inbox.links.pop();
+            for receiver in self.receivers.extract_if(.., |it| it.is_closed()) {
+                if let Some(sender) = io.remove_memif(receiver.port.config.port) {
+                    MemifLink { receiver, sender }.give_back();
+                }
+            }
+            match new {
+                None => return,
+                Some(link) if link.receiver.is_closed() => link.give_back(),
+                Some(link) => {
+                    link.receiver.set_interrupts(self.has_interrupts);
+                    io.add_memif(link.sender);
+                    self.receivers.push(link.receiver);
+                }
+            }
+        }
+    }
+
+    /// Delivers the frames that have come by the ordinary path, and returns their number.
+    fn read_taps(&self, io: &mut WorkerIo) -> usize {
+        let mut events = [MaybeUninit::uninit(); 16];
+        let Ok((events, _)) =
+            epoll::wait(&self.inbox.events, &mut events, Some(&Timespec::default()))
+        else {
+            return 0;
+        };
+        let ready = events.iter().filter_map(|event| {
+            let port = PortId({ event.data }.u64().try_into().ok()?);
+            self.receivers.iter().find(|it| it.port.config.port == port)
+        });
+        ready
+            .map(|link| (0..BATCH).map_while(|_| read_tap(link, io)).count())
+            .sum()
+    }
+
+    /// Forwards one client's packets, and returns their number.
+    fn serve(&mut self, index: usize, turn: usize, batch: &mut BatchContext<'_>) -> Option<usize> {
+        let link = self.receivers.get_mut(index)?;
+        link.leases.sweep(batch.tick);
+        if !link.poll() {
+            link.pause = link.pause.saturating_sub(1);
+            return None;
+        }
+        if let Some(pause) = link.pause.checked_sub(1) {
+            link.pause = pause;
+            return Some(BATCH);
+        }
+        let start = sys::now();
+        link.leases.begin_batch(start);
+        let (rings, mut packets, mut calls) = (link.rings.len(), 0usize, 0usize);
+        for ring in (0..rings)
+            .cycle()
+            .skip(turn.checked_rem(rings)?)
+            .take(rings)
+        {
+            while packets < MEMIF_BATCH
+                && calls < MAX_EXCEPTIONS
+                && let Some(count @ 1..) = self.copy_packets(index, ring, batch.io)
+            {
+                packets = packets.saturating_add(count);
+                let mut copied = mem::take(&mut self.copied);
+                calls = calls.saturating_add(self.dispatch(index, &mut copied, batch).unwrap_or(0));
+                self.copied = copied;
+            }
+        }
+        let link = self.receivers.get_mut(index)?;
+        link.port.rx_packets.fetch_add(packets as u64, Relaxed);
+        for ring in &mut link.rings {
+            ring.release();
+        }
+        // System calls and page faults must not take the other ports' time.
+        link.pause = (sys::now().0.saturating_sub(start.0) / TIME_SLICE).min(MAX_PAUSE);
+        batch.io.count_memif(packets);
+        Some(packets)
+    }
+
+    /// Copies packets into the worker's memory, and prefetches their leases.
+    #[inline(never)]
+    fn copy_packets(&mut self, index: usize, ring: usize, io: &mut WorkerIo) -> Option<usize> {
+        let link = &mut **self.receivers.get_mut(index)?;
+        let (ring, port, mut count) = (link.rings.get_mut(ring)?, link.port.config.port, 0usize);
+        while count < PREFETCH_BATCH
+            && ring.available() > 0
+            && let Some(mut packet) = io.empty_packet(ring.len_hint())
+        {
+            count = count.saturating_add(1);
+            let result = io.edit(&mut packet, |frame| {
+                let len = ring
+                    .read(frame.packet_and_tailroom())
+                    .ok_or(DropReason::MemifBadDescriptor)?;
+                frame
+                    .set_bounds(frame.start(), len)
+                    .map(drop)
+                    .ok_or(DropReason::TooBig)
+            });
+            if let Some(Err(reason)) = result {
+                io.count_received(port, &packet);
+                io.drop_packet(port, reason, packet);
+            } else {
+                self.copied.push((packet, LeaseLookup::default()));
+            }
+        }
+        for (packet, lookup) in &mut self.copied {
+            io.edit(packet, |frame| {
+                *lookup = link.leases.look_up(frame.packet())
+            });
+        }
+        Some(count)
+    }
+
+    /// Sends each packet on its path, in order. Returns the number of system calls.
+    #[inline(never)]
+    fn dispatch(
+        &mut self,
+        index: usize,
+        copied: &mut Vec<(UmemPacket, LeaseLookup)>,
+        batch: &mut BatchContext<'_>,
+    ) -> Option<usize> {
+        let mut link = &mut **self.receivers.get_mut(index)?;
+        let (ingress, requests, mut calls) = (link.port.config.port, link.leases.requests, 0usize);
+        for (mut packet, lookup) in copied.drain(..) {
+            let decision = batch.io.edit(&mut packet, |frame| {
+                let before = link.leases.requests;
+                let decision = link.leases.decide(lookup, frame);
+                if decision == Decision::Ordinary || link.leases.requests != before {
+                    link.learn_mac(frame.packet());
+                }
+                link.set_macs(frame.packet());
+                decision
+            });
+            let mut received = ReceivedPacket {
+                packet,
+                ingress,
+                queue: 0,
+                admission: None,
+            };
+            if let Some(Decision::Forward(admission)) = decision {
+                received.admission = admission;
+                batch.io.count_received(ingress, &received.packet);
+                batch.ahead.push((received, Prefetched::default()));
+                continue;
+            }
+            batch.forward_from(ingress, PREFETCH_BATCH);
+            batch.io.flush();
+            send_ordinary(link, received, batch.io);
+            calls = calls.saturating_add(1);
+            // If it is for another client, the flow's next packet must not overtake it.
+            if self.receivers.len() > 1 {
+                self.read_taps(batch.io);
+            }
+            link = self.receivers.get_mut(index)?;
+        }
+        let (_, deferred) = batch.forward_from(ingress, PREFETCH_BATCH);
+        Some(
+            calls
+                .saturating_add(deferred)
+                .saturating_add(link.leases.requests.wrapping_sub(requests)),
+        )
+    }
+}
+
+/// Answers ARP and NDP, and passes any other frame to the ordinary path, which counts it.
+#[inline(never)]
+fn send_ordinary(link: &MemifReceiver, mut received: ReceivedPacket, io: &mut WorkerIo) {
+    let (port, packet) = (received.ingress, &mut received.packet);
+    let reply = io.edit(packet, |frame| {
+        answer_neighbour_request(frame, &link.port.config)
+    });
+    if reply.flatten().is_some() {
+        io.count_received(port, packet);
+        io.send(port, received);
+    } else if io.edit(packet, |frame| link.send_ordinary(frame.packet())) == Some(true) {
+        io.release(received.packet);
+    } else {
+        io.count_received(port, packet);
+        let is_runt = (packet.len as usize) < viaduct_encap::ethernet::HEADER_LEN;
+        let reason = if is_runt {
+            DropReason::Malformed
+        } else {
+            DropReason::PuntFailed
+        };
+        io.drop_packet(port, reason, received.packet);
+    }
+}
+
+/// Moves one frame from the ordinary path to the client. Returns `None` if none waits.
+fn read_tap(link: &MemifReceiver, io: &mut WorkerIo) -> Option<()> {
+    let pod = &link.port.config;
+    let mut packet = io.empty_packet(usize::MAX)?;
+    let is_for_pod = io.edit(&mut packet, |frame| {
+        let len = (&*link.tap).read(frame.packet_and_tailroom()).ok()?;
+        // The pod's kernel may send its own neighbour discovery.
+        Some(
+            frame
+                .set_bounds(frame.start(), len)?
+                .starts_with(&pod.mac.0),
+        )
+    });
+    if is_for_pod == Some(Some(true)) {
+        io.deliver_ordinary(pod.port, &mut packet);
+    }
+    io.release(packet);
+    is_for_pod.flatten().map(drop)
+}
+
+impl Worker {
+    /// Serves all memif links once, and returns the number of packets.
+    pub(super) fn serve_memif(&mut self, tick: Tick) -> usize {
+        let Some(links) = &mut self.memif else {
+            return 0;
+        };
+        links.update(&mut self.io);
+        if links.receivers.is_empty() {
+            return 0;
+        }
+        let table = self.reader.load();
+        let mut batch = BatchContext {
+            io: &mut self.io,
+            exceptions: &mut self.exceptions,
+            state: &mut self.state,
+            ahead: &mut self.ahead,
+            table: &table,
+            tick,
+        };
+        let ordinary = links.read_taps(batch.io);
+        batch.io.count_memif(ordinary);
+        // Times pick the first ring, because a count of iterations would resonate with the pauses.
+        let turn = (tick.0 >> 10 & 0xffff) as usize;
+        let served = (0..links.receivers.len()).filter_map(|it| links.serve(it, turn, &mut batch));
+        served.fold(ordinary, usize::saturating_add)
+    }
+}
