@@ -214,6 +214,8 @@ pub enum StepKind {
     HopLimit,
     /// The MTU check.
     Size,
+    /// The choice between a pod's memif interface and its kernel.
+    Memif,
     /// A step that this version does not know.
     #[default]
     #[serde(other)]

@@ -66,6 +66,9 @@ pub struct Port {
     /// How the datapath is attached to the interface, or `None` if it is not attached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Device>,
+    /// The pod's memif interface, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memif: Option<Memif>,
     /// The traffic of all datapaths together, including the kernel fallback.
     pub total: TrafficCounters,
     /// The traffic of the eBPF fast path.
@@ -199,6 +202,40 @@ pub struct Device {
     /// The reason for this attachment, if the agent has chosen it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+}
+
+/// The state and counters of a pod's memif interface.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Memif {
+    /// The ports whose traffic the client receives, like `tcp:4444-4450,udp:2152`.
+    pub ports: String,
+    /// Whether the socket listens.
+    pub listening: bool,
+    /// The reason why the socket does not listen.
+    pub error: Option<String>,
+    /// The name that the connected client gave, or `None` without a client.
+    pub client: Option<String>,
+    /// The worker of each ring from the pod.
+    pub rx_workers: Vec<usize>,
+    /// The worker of each ring to the pod.
+    pub tx_workers: Vec<usize>,
+    /// The size of the client's shared memory.
+    pub region_bytes: u64,
+    /// Packets from the pod.
+    pub rx_packets: u64,
+    /// The part of `rx_packets` that went through the pod's veth.
+    pub rx_ordinary: u64,
+    /// Packets to the pod.
+    pub tx_packets: u64,
+    /// The part of `tx_packets` that came through the pod's veth.
+    pub tx_ordinary: u64,
+    /// Packets to the pod that the kernel dropped between the veth and the worker.
+    pub tap_drops: u64,
+    /// The number of ended or rejected connections, by reason.
+    pub disconnects: BTreeMap<String, u64>,
+    /// The description of the latest of them.
+    pub last_disconnect: Option<String>,
 }
 
 /// The attachment point of an eBPF program.

@@ -79,6 +79,8 @@ pub(crate) struct CniEnvironment {
     /// The IP addresses requested in `CNI_ARGS`. Podman requests an address through that variable
     /// when a container has a single static address.
     pub(crate) addresses: Vec<IpAddr>,
+    /// The value of `MEMIF_PORTS` in `CNI_ARGS`.
+    pub(crate) memif_ports: Option<String>,
 }
 
 impl CniEnvironment {
@@ -128,6 +130,7 @@ impl CniEnvironment {
             name: None,
             mac: None,
             addresses: Vec::new(),
+            memif_ports: None,
         };
         environment.parse_cni_args(&env_var("CNI_ARGS")?)?;
         Ok(environment)
@@ -147,6 +150,7 @@ impl CniEnvironment {
                 "K8S_POD_NAME" => name = non_empty(value),
                 "K8S_POD_UID" => uid = non_empty(value),
                 "MAC" => self.mac = Some(value.to_owned()),
+                "MEMIF_PORTS" => self.memif_ports = non_empty(value),
                 "IP" => {
                     let address = parse_address(value).map_err(|wrong| {
                         let text = format!("CNI_ARGS: IP: {}", wrong.error);

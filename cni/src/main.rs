@@ -127,6 +127,7 @@ fn add(
             .clone()
             .or_else(|| environment.mac.clone()),
         mtu: configuration.mtu,
+        memif_ports: environment.memif_ports.clone(),
         bandwidth: configuration.runtime.bandwidth,
         port_mappings: configuration.runtime.port_mappings.clone(),
         labels,

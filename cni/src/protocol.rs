@@ -107,6 +107,9 @@ pub struct AddRequest {
     pub port_mappings: Vec<PortMapping>,
     /// The container's labels for network policies, if the runtime supplies any.
     pub labels: BTreeMap<String, String>,
+    /// The ports for which the container requests memif. The agent validates them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memif_ports: Option<String>,
 }
 
 /// The namespace, name and UID of a Kubernetes pod.

@@ -40,6 +40,10 @@ pub struct PodEntry {
     pub namespace: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub labels: Option<BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memif_ports: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub netns: Option<String>,
 }
 
 /// An unvalidated route, with the keys of a `[[routes]]` table.
@@ -130,6 +134,8 @@ impl PodEntry {
             }),
             namespace: identity.map(|it| it.namespace.clone()),
             labels: identity.map(|it| it.labels.clone()),
+            memif_ports: endpoint.memif_ports.as_ref().map(ToString::to_string),
+            netns: endpoint.netns.as_ref().map(|it| it.display().to_string()),
         }
     }
 
@@ -146,6 +152,8 @@ impl PodEntry {
             ingress_rate: spanned_number(self.ingress_rate),
             ingress_burst: spanned_number(self.ingress_burst),
             attach: spanned_text(self.attach.as_ref()),
+            memif_ports: spanned_text(self.memif_ports.as_ref()),
+            netns: spanned_text(self.netns.as_ref()),
             namespace: spanned_text(self.namespace.as_ref()),
             labels: (self.labels.as_ref()).map(|it| Spanned::new(0..0, it.clone())),
         }

@@ -38,10 +38,11 @@ pub use model::{
     DnsHost, DnsStub, DomainsConfig, EncryptionConfig, EncryptionEngine, EncryptionMode, Endpoint,
     FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig, GossipNode, GossipTrust,
     Hook, HooksConfig, IngressBehavior, IngressCompatibility, IngressConfig, IpfixConfig,
-    KubernetesConfig, LoadBalancerConfig, MetricsConfig, NetworkConfig, NodeConfig, OnExit,
-    PodIdentityConfig, PollingMode, PoolConfig, RateConfig, RouteConfig, RoutingMode,
-    RuntimeConfig, SlowPathConfig, SourceGrantConfig, StatusPageConfig, TcAttachMode,
-    UnderlayConfig, UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI, WorkersConfig, XdpMode,
+    KubernetesConfig, LoadBalancerConfig, MemifConfig, MemifPorts, MemifPortsError, MetricsConfig,
+    NetworkConfig, NodeConfig, OnExit, PodIdentityConfig, PollingMode, PoolConfig, RateConfig,
+    RouteConfig, RoutingMode, RuntimeConfig, SlowPathConfig, SourceGrantConfig, StatusPageConfig,
+    TcAttachMode, UnderlayConfig, UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI,
+    WorkersConfig, XdpMode,
 };
 pub use selector::{LabelSelectors, is_label_text};
 pub use validate::is_node_name;

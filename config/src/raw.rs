@@ -23,6 +23,8 @@ pub(crate) struct Root {
     #[serde(default)]
     pub(crate) af_xdp: AfXdp,
     #[serde(default)]
+    pub(crate) memif: Memif,
+    #[serde(default)]
     pub(crate) flows: Flows,
     pub(crate) ipfix: Option<Spanned<Ipfix>>,
     #[serde(default)]
@@ -102,6 +104,14 @@ pub(crate) struct AfXdp {
     pub(crate) enabled: Option<Spanned<bool>>,
     pub(crate) annotation_namespaces: Option<List<String>>,
     pub(crate) pod_queues: Option<Number>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Memif {
+    pub(crate) enabled: Option<bool>,
+    pub(crate) namespaces: Option<List<String>>,
+    pub(crate) memory_mb: Option<Number>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -362,6 +372,8 @@ pub(crate) struct Pod {
     pub(crate) ingress_rate: Option<Number>,
     pub(crate) ingress_burst: Option<Number>,
     pub(crate) attach: Option<Text>,
+    pub(crate) memif_ports: Option<Text>,
+    pub(crate) netns: Option<Text>,
     pub(crate) namespace: Option<Text>,
     pub(crate) labels: Option<Spanned<BTreeMap<String, String>>>,
 }

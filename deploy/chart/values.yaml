@@ -26,6 +26,13 @@ afXdp:
   podQueues: 1
   # Pods in these namespaces may set the annotation viaduct/datapath. "*" means all namespaces.
   annotationNamespaces: []
+# Offers shared-memory interfaces to DPDK and VPP pods: see docs/memif.md. Raises `resources`.
+memif:
+  enabled: false
+  # Pods in these namespaces may set the annotation viaduct/memif-ports. "*" means all namespaces.
+  namespaces: []
+  # The shared memory of all clients on a node, in MiB. One client may use a quarter.
+  memoryMB: 256
 # Enforces NetworkPolicy and ClusterNetworkPolicy.
 policies:
   enabled: true
@@ -123,7 +130,7 @@ mountBpffs: true
 privileged: false
 # Selects nodes, in addition to kubernetes.io/os=linux.
 nodeSelector: {}
-# The agent's resources. `afXdp.enabled` raises each request that has this default and no limit.
+# The agent's resources. `afXdp` and `memif` raise a request that has this default and no limit.
 resources:
   requests:
     cpu: 100m

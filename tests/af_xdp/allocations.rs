@@ -149,6 +149,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         not_xdp: None,
         af_xdp,
         lacks_fallback: false,
+        memif_budget: None,
         preallocate: false,
         clsact: false,
         flows: true,

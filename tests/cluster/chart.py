@@ -41,6 +41,7 @@ AGENT_NEEDS = {
     f"{BGP},bgp.passwordSecret=tor,bgp.advertisements[0].podCIDRs=true": set(),
     "gossip.enabled=true": set(),
     "afXdp.enabled=true,afXdp.annotationNamespaces={shop}": set(),
+    "memif.enabled=true,memif.namespaces={voice},memif.memoryMB=512": set(),
     "sourceGrants[0].pods={vpn/gateway-*},sourceGrants[0].prefixes={10.8.0.0/24}": set(),
     "nativeRouting.enabled=true": set(),
     "flannelMigration.enabled=true": set(),
@@ -75,6 +76,9 @@ REJECTED = {
     "config.encryption.port=51820": "needs encryption.enabled",
     "afXdp.workers=0": "workers",
     "afXdp.podQueues=17": "podQueues",
+    "memif.enabled=true": "memif.namespaces",
+    "memif.namespaces={voice-*}": "namespaces",
+    "config.memif.enabled=true": "needs memif.enabled",
     "afXdp.annotationNamespaces={shop-*}": "annotationNamespaces",
     "sourceGrants[0].pods={gateway},sourceGrants[0].prefixes={10.8.0.0/24}": "sourceGrants",
     "config.af_xdp.enabled=true": "set afXdp.enabled",
@@ -97,6 +101,7 @@ REJECTED |= {
 # The agent's CPU and memory requests with afXdp.enabled and each of these values.
 AF_XDP_REQUESTS = {
     "afXdp.workers=1": [1, "426Mi"],
+    "memif.enabled=true,memif.namespaces={voice}": [1, "682Mi"],
     "afXdp.workers=4,afXdp.podQueues=2": [4, "792Mi"],
     "config.workers.count=2,config.workers.max_pods=250": [2, "765Mi"],
     "config.workers.max_ports=10": [1, "300Mi"],

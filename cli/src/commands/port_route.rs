@@ -61,6 +61,12 @@ pub(super) struct PodArgs {
     /// How the pod is attached: tc or xsk [default: the value of `ebpf.pods`]
     #[arg(long)]
     attach: Option<String>,
+    /// Ports whose traffic the pod receives on memif, like tcp:4444-4450,udp:2152
+    #[arg(long, value_name = "PORTS", requires = "netns")]
+    memif_ports: Option<String>,
+    /// Network namespace of the pod, in which the memif socket listens
+    #[arg(long, value_name = "PATH")]
+    netns: Option<String>,
     /// Namespace for network policies; `default` if only labels are given
     #[arg(long)]
     namespace: Option<String>,

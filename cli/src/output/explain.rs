@@ -81,6 +81,7 @@ const fn step_title(kind: StepKind) -> &'static str {
         StepKind::NextHop => "next hop",
         StepKind::HopLimit => "TTL",
         StepKind::Size => "size",
+        StepKind::Memif => "memif",
         StepKind::Other => "other",
     }
 }

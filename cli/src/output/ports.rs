@@ -1,6 +1,6 @@
 //! Renders `viaduct interfaces`.
 
-use viaduct_api::ports::Ports;
+use viaduct_api::ports::{Memif, Ports};
 
 use super::table::{Cell, cell, fixes_text, lines, optional, table};
 
@@ -9,6 +9,39 @@ use super::table::{Cell, cell, fixes_text, lines, optional, table};
 /// usually equal.
 pub(super) fn pod_cell(pod: Option<&str>, port: &str) -> Cell {
     optional(pod.filter(|pod| *pod != port))
+}
+
+fn memif_state(memif: &Memif) -> String {
+    match (&memif.error, &memif.client, &memif.last_disconnect) {
+        (Some(error), ..) => format!("down: {error}"),
+        (_, Some(client), _) => format!("connected: {client}"),
+        _ if !memif.listening => "down".to_owned(),
+        (.., Some(why)) => format!("listening; last disconnect: {why}"),
+        _ => "listening".to_owned(),
+    }
+}
+
+/// Renders the table of memif interfaces, if there are any.
+fn memif_text(reply: &Ports) -> String {
+    let rows: Vec<(&str, &Memif)> = (reply.ports.iter())
+        .filter_map(|it| Some((it.name.as_str(), it.memif.as_ref()?)))
+        .collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    let text = table(
+        &rows,
+        &[
+            ("MEMIF", |it| cell(it.0)),
+            ("PORTS", |it| lines(it.1.ports.split(','))),
+            ("QUEUES", |it| cell(it.1.rx_workers.len())),
+            ("IN", |it| cell(it.1.rx_packets)),
+            ("OUT", |it| cell(it.1.tx_packets)),
+            ("VIA VETH", |it| cell(it.1.rx_ordinary + it.1.tx_ordinary)),
+            ("STATE", |it| cell(memif_state(it.1))),
+        ],
+    );
+    format!("\n{text}")
 }
 
 pub(crate) fn ports_text(reply: &Ports) -> String {
@@ -30,5 +63,5 @@ pub(crate) fn ports_text(reply: &Ports) -> String {
             ("REASON", |it| optional(it.reason.as_ref())),
         ],
     );
-    ports + &fixes_text(reply.ports.iter().filter_map(|it| it.fix.as_deref()))
+    ports + &memif_text(reply) + &fixes_text(reply.ports.iter().filter_map(|it| it.fix.as_deref()))
 }

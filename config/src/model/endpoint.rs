@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
-use super::Hook;
+use super::{Hook, MemifPorts};
 use crate::Mac;
 
 /// A pod's bandwidth limit in one direction.
@@ -72,6 +73,10 @@ pub struct Endpoint {
     /// The pod's namespace and labels, by which network policies select the pod. If `None`, the
     /// namespace and labels come from the Kubernetes Pod object, if one exists.
     pub identity: Option<PodIdentityConfig>,
+    /// The ports whose traffic the pod receives on memif. Needs `netns`.
+    pub memif_ports: Option<MemifPorts>,
+    /// The absolute path of the pod's network namespace, in which the memif socket listens.
+    pub netns: Option<PathBuf>,
     /// The line number of the `interface` key in the configuration file, starting at 1. It is 0 for
     /// a pod that a CLI command or CNI added.
     pub line: usize,

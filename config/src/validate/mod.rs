@@ -17,6 +17,7 @@ mod identity;
 mod ingress;
 mod kubernetes;
 mod load_balancer;
+mod memif;
 mod metrics;
 mod networks;
 mod pods;
@@ -111,13 +112,14 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         },
         problems,
     );
-    let ingress = ingress::ingress(root.ingress.as_ref(), kubernetes.is_some(), problems);
     Config {
+        ingress: ingress::ingress(root.ingress.as_ref(), kubernetes.is_some(), problems),
         file: file.to_owned(),
         node,
         underlay,
         workers,
         af_xdp: af_xdp::af_xdp(&root.af_xdp, &hooks, problems),
+        memif: memif::memif(&root.memif, problems),
         hooks,
         flows,
         ipfix,
@@ -139,7 +141,6 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         dns,
         load_balancer,
         bgp: None,
-        ingress,
         metrics: metrics::metrics(root.metrics.as_ref(), problems),
         status_page: status_page::status_page(root.status_page.as_ref(), problems),
         policies,

@@ -9,6 +9,7 @@ use toml::Spanned;
 
 use super::host::ATTACH;
 use super::identity::identity;
+use super::memif;
 use super::networks::{CheckedNetwork, PodPrefix, resolve};
 use super::prefix::{PrefixTable, special_use};
 use super::values::{
@@ -213,6 +214,8 @@ fn pod<'a>(
             problems,
         ),
         attach,
+        memif_ports: memif::ports(raw, problems),
+        netns: memif::netns(raw, problems),
         identity: identity(
             raw.namespace.as_ref(),
             raw.labels.as_ref(),

@@ -91,6 +91,24 @@ where
     fitting
 }
 
+/// Validates an allow-list of Kubernetes namespaces, in which `*` matches all.
+pub(super) fn namespaces(
+    list: Option<&List<String>>,
+    problems: &mut ErrorCollector<'_>,
+) -> Vec<String> {
+    let mut names = Vec::new();
+    for text in list.into_iter().flat_map(toml::Spanned::get_ref) {
+        let name = text.get_ref();
+        let is_valid = |it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-');
+        if name != "*" && (name.is_empty() || !name.bytes().all(is_valid)) {
+            let message = format!("{name:?} is not a namespace; give its name, or \"*\" for all");
+            problems.report(&text.span(), message);
+        }
+        names.push(name.clone());
+    }
+    names
+}
+
 /// Looks up the keyword `value` in the table `words`, and returns the corresponding `T`. Returns
 /// the default of `T` if the keyword is omitted or unknown. An unknown keyword is also reported as
 /// an error.

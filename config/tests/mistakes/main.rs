@@ -13,6 +13,7 @@ mod host;
 mod ingress;
 mod kubernetes;
 mod load_balancer;
+mod memif;
 mod metrics;
 mod overlay;
 mod several;

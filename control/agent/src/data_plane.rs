@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use viaduct_config::Endpoint;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_ir::PolicyTables;
@@ -97,6 +98,9 @@ pub trait DataPlane: Send {
     fn set_af_xdp(&mut self, _id: PortId, _af_xdp: bool) -> Result<(), DataPlaneError> {
         Ok(())
     }
+
+    /// Replaces the pods that have a memif interface. They need not be attached.
+    fn set_memif_pods(&mut self, _pods: &[MemifPod<'_>]) {}
 
     /// Sets whether a pod runs its own XDP program on its end of the veth pair. If so, the datapath
     /// delivers packets to the pod in such a way that they pass through that program.
@@ -281,6 +285,28 @@ pub struct PodAttachParams<'a> {
     pub af_xdp: bool,
     /// Whether the pod is a container whose startup waits for the eBPF program to be attached.
     pub container: bool,
+}
+
+/// The observed ends of a pod's veth pair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VethEnds {
+    /// The ifindex of the host end.
+    pub ifindex: u32,
+    /// The MAC of the host end.
+    pub gateway_mac: MacAddr,
+    /// The MAC of the pod's end.
+    pub mac: MacAddr,
+}
+
+/// A pod that has a memif interface.
+#[derive(Clone, Copy, Debug)]
+pub struct MemifPod<'a> {
+    /// The ID of the pod interface.
+    pub id: PortId,
+    /// The pod's veth pair.
+    pub veth: VethEnds,
+    /// The pod's addresses, memif ports and network namespace.
+    pub endpoint: &'a Endpoint,
 }
 
 /// An error from the datapath. Operators see only this error's own message and not its chain of

@@ -38,7 +38,9 @@ mod testing;
 
 pub use binding::{InterfaceBinding, InterfaceId};
 pub use cidr_overlaps::CidrOverlaps;
-pub use data_plane::{DataPlane, DataPlaneError, PodAttachParams, TrackedFlows};
+pub use data_plane::{
+    DataPlane, DataPlaneError, MemifPod, PodAttachParams, TrackedFlows, VethEnds,
+};
 pub use encryption::{EncryptingInterface, EncryptionOptions, PeerFrontends};
 pub use error::AgentError;
 pub use event_loop::{Agent, AgentHandle};

@@ -65,7 +65,7 @@ pub use network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer, RulePor
 pub use node::Node;
 pub use object::{InvalidField, ObjectName, Objects, in_namespace};
 pub use pod::{
-    DATAPATH_ANNOTATION, DatapathPreference, HostPort, Pod, SOCKET_LB_ANNOTATION,
+    DATAPATH_ANNOTATION, DatapathPreference, HostPort, MEMIF_ANNOTATION, Pod, SOCKET_LB_ANNOTATION,
     SocketLbPreference,
 };
 pub use pod_subset::PodSubset;

@@ -44,6 +44,9 @@ pub enum DatapathPreference {
     Invalid,
 }
 
+/// The Pod annotation that requests memif for a list of ports.
+pub const MEMIF_ANNOTATION: &str = "viaduct/memif-ports";
+
 /// A port of the node that is forwarded to a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostPort {
@@ -84,6 +87,9 @@ pub struct Pod {
     /// The pod's [`DATAPATH_ANNOTATION`], if it has one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub datapath: Option<DatapathPreference>,
+    /// The pod's [`MEMIF_ANNOTATION`], which only its own node validates.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub memif_ports: Option<Box<str>>,
     /// Whether the pod is pending, needs an IP from the CNI plugin, and has no slow volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_ip: bool,

@@ -112,6 +112,8 @@ async fn adopt(
         name: alias.name,
         port_mappings: Vec::new(),
         namespace: None,
+        netns: None,
+        memif_ports: None,
         attached: AddResult {
             host_interface: link.name.clone(),
             host_mac: link.mac.map(|mac| mac.to_string()).unwrap_or_default(),

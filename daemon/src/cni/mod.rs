@@ -26,6 +26,7 @@ use viaduct_cni::protocol::{
     PortMappingProtocol, code,
 };
 use viaduct_config::{Config, Endpoint, EntryError, UnknownPodPolicy};
+use viaduct_fib::PortId;
 use viaduct_model::ObjectName;
 use viaduct_netlink::{ConntrackFlow, Kernel, delete_conntrack_entries};
 use viaduct_router::netns_cookie_of;
@@ -41,28 +42,36 @@ use self::naming::{alias, container_endpoint, derive_mac, network_index};
 pub(crate) use self::resize::resize_containers;
 use self::unused::PluginUse;
 use crate::datapath::options::{encryption_overhead, needs_xdp_sockets};
+use crate::datapath::shared_router::SharedRouter;
 use crate::orchestrator::{
     ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot, is_interface_gone,
     since_boot,
 };
 use crate::policy;
 use crate::state::checkpoint::{ContainerRecord, NetworkNamespace};
+use crate::state::pod_memif;
 
 /// The handler for CNI requests. Clones share the IPAM reservations and the attachment locks.
 #[derive(Clone)]
 pub(crate) struct CniHandler {
     orchestrator: OrchestratorHandle,
     status: StatusHandle,
+    router: SharedRouter,
     pool: IpamPool,
     locks: KeyedLock,
     plugin_use: Arc<PluginUse>,
 }
 
 impl CniHandler {
-    pub(crate) fn new(orchestrator: OrchestratorHandle, status: StatusHandle) -> Self {
+    pub(crate) fn new(
+        orchestrator: OrchestratorHandle,
+        status: StatusHandle,
+        router: SharedRouter,
+    ) -> Self {
         Self {
             orchestrator,
             status,
+            router,
             pool: IpamPool::default(),
             locks: KeyedLock::default(),
             plugin_use: Arc::default(),
@@ -174,13 +183,18 @@ impl CniHandler {
             .containers
             .clone();
         let mut states = self.orchestrator.states();
-        let known = states.wait_for(|state| {
+        let has_policies = |state: &StateSnapshot| {
             policy::is_pod_synced(state.desired.config(), state.cluster.as_ref(), pod)
+        };
+        let known = states.wait_for(|state| {
+            let cluster = state.cluster.as_ref().map(|it| &*it.cluster);
+            has_policies(state) && !pod_memif::awaits_object(state.desired.config(), cluster, pod)
         });
         if timeout(settings.pod_timeout, known).await.is_ok() {
             return Ok(());
         }
         let has = match settings.unknown_pods {
+            _ if has_policies(&self.orchestrator.state()) => "it has no memif until then",
             UnknownPodPolicy::Closed => "it is isolated until then",
             UnknownPodPolicy::Open => "no network policy is enforced for it until then",
             UnknownPodPolicy::Refused => {
@@ -211,6 +225,8 @@ impl CniHandler {
             pod: request.pod.clone(),
             name: request.name.clone(),
             port_mappings: request.port_mappings.clone(),
+            memif_ports: request.memif_ports.clone(),
+            netns: request.namespace.clone().filter(|_| namespace.is_none()),
             namespace,
             attached: attached.clone(),
             adopted: false,
@@ -227,6 +243,11 @@ impl CniHandler {
             CniError::new(code, format!("{id} cannot be connected: {error:#}"))
         })?;
         flush_conntrack(&request.port_mappings).await;
+        let status = self.status.get();
+        let mut ports = status.ports.iter();
+        if let Some(port) = ports.find(|it| it.interface == attached.host_interface) {
+            self.router.await_memif(PortId(port.id)).await;
+        }
         Ok(attached)
     }
 

@@ -5,12 +5,15 @@ use serde_json::Value;
 use viaduct_agent::PortState;
 use viaduct_api::change::{self, Change, Changed};
 use viaduct_api::keys::{KeyRequest, KeyStatus, Keys};
+use viaduct_fib::PortId;
 use viaduct_gossip::{KeyChange, format_key_id, parse_hex_key, parse_key_id};
 use viaduct_nftables::check_interface_name;
 
 use super::handlers::ControlHandler;
 use crate::gossip::announcer::GOSSIP_STOPPED;
+use crate::kubernetes::memif_annotation::{MemifProblem, Refusal};
 use crate::orchestrator::{ChangeRequest, StateSnapshot};
+use crate::report::memif;
 
 impl ControlHandler {
     /// Adds or removes a pod or a route, and waits until the change is applied.
@@ -37,19 +40,32 @@ impl ControlHandler {
             Change::Remove(kind, key) => ChangeRequest::Remove(kind, key),
         };
         self.orchestrator.change(request).await?;
+        let problem = match added_pod {
+            Some(pod) => self.pod_problem(&pod).await,
+            None => None,
+        };
         Ok(Changed {
             done: true,
-            problem: added_pod.and_then(|pod| self.pod_problem(&pod)),
+            problem,
         })
     }
 
-    /// If the interface of `pod` is down, returns a message that gives the reason and a suggested
-    /// fix.
-    fn pod_problem(&self, pod: &str) -> Option<String> {
+    /// If the interface of `pod` or its memif is down, returns a message that gives the reason and
+    /// a suggested fix.
+    async fn pod_problem(&self, pod: &str) -> Option<String> {
         let status = self.agent.get();
         let port = status.ports.iter().find(|port| port.name == pod)?;
         match &port.state {
-            PortState::Up | PortState::Kernel { .. } => None,
+            PortState::Up | PortState::Kernel { .. } => {
+                self.router.await_memif(PortId(port.id)).await;
+                let failures = memif::failures(&self.view(&self.orchestrator.state()));
+                failures.into_iter().find_map(|it| match it {
+                    MemifProblem::Interface(name, Refusal { cause, fix }) if name == pod => {
+                        Some(format!("{pod} has no memif: {cause}. To fix it: {fix}"))
+                    }
+                    _ => None,
+                })
+            }
             PortState::Down { reason, mend: fix } => Some(format!(
                 "{} ({}) is not connected yet: {reason}. To fix it: {fix}",
                 port.name, port.interface

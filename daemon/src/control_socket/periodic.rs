@@ -17,10 +17,11 @@ const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 impl ControlHandler {
-    /// Watches for problems in Kubernetes objects and for Services that lack a load-balancer IP,
-    /// and logs each problem when it appears.
+    /// Watches for problems in Kubernetes objects, pods without their memif and Services that lack
+    /// a load-balancer IP, and logs each problem when it appears.
     pub(crate) async fn log_object_problems(&self) -> Infallible {
         let (mut logged, mut logged_lacking) = (BTreeSet::new(), BTreeSet::new());
+        let mut logged_memif = Vec::new();
         loop {
             let state = self.orchestrator.state();
             let current = BTreeSet::from_iter(report::object_problems(&self.view(&state)));
@@ -28,6 +29,11 @@ impl ControlHandler {
                 tracing::warn!(fix = problem.fix, "{problem}");
             }
             logged = current;
+            let (_, memif) = report::memif::problems(&self.view(&state));
+            for problem in memif.iter().filter(|it| !logged_memif.contains(*it)) {
+                tracing::warn!(fix = problem.fix.as_deref(), "{}", problem.text);
+            }
+            logged_memif = memif;
             let lacking: BTreeSet<_> = self.balancing.borrow().lacking.iter().cloned().collect();
             for (service, why) in lacking.difference(&logged_lacking) {
                 tracing::warn!("{service} {why}");

@@ -58,6 +58,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         underlay,
         not_xdp,
         af_xdp: config.af_xdp.enabled,
+        memif_budget: config.memif.budget(),
         lacks_fallback: !config.slow_path.enabled || config.networks.len() > 1,
         preallocate: hook(config.hooks.pods) == AttachHook::Xdp
             || ports(config).iter().any(|it| it.sockets),

@@ -3,19 +3,26 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::watch;
-use viaduct_agent::{DataPlane, DataPlaneError, PodAttachParams, TrackedFlows, UnderlayAddresses};
+use viaduct_agent::{
+    DataPlane, DataPlaneError, MemifPod, PodAttachParams, TrackedFlows, UnderlayAddresses,
+};
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_ir::PolicyTables;
 use viaduct_netlink::LinkInfo;
+use viaduct_router::memif::MemifPort;
 use viaduct_router::{
     AttachedInterface, ClusterPrefix, NativeChange, Router, RouterError, XdpMode,
 };
 use viaduct_services::ServiceNode;
 use viaduct_services::ruleset::ServiceRuleset;
+
+/// How long a new pod waits for its memif socket.
+const MEMIF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The [`Router`] behind a mutex, shared by the control plane's tasks. Workers never take the lock.
 #[derive(Clone)]
@@ -28,6 +35,19 @@ impl SharedRouter {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Router> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until a pod's memif socket, if it has one, listens or has failed. DPDK tries to
+    /// connect only once, so the pod must not start earlier.
+    pub(crate) async fn await_memif(&self, id: PortId) {
+        let is_starting = || {
+            let status = self.lock().memif_status(id);
+            status.is_some_and(|it| !it.listening && it.error.is_none())
+        };
+        let started = Instant::now();
+        while is_starting() && started.elapsed() < MEMIF_TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
     }
 }
 
@@ -196,6 +216,23 @@ impl DataPlane for RouterDataPlane {
 
     fn set_af_xdp(&mut self, id: PortId, af_xdp: bool) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_af_xdp(id, af_xdp))
+    }
+
+    fn set_memif_pods(&mut self, pods: &[MemifPod<'_>]) {
+        let ports = pods.iter().filter_map(|pod| {
+            let ranges = pod.endpoint.memif_ports.clone()?;
+            Some(MemifPort {
+                port: pod.id,
+                ifindex: pod.veth.ifindex,
+                namespace: pod.endpoint.netns.clone()?,
+                mac: pod.veth.mac,
+                gateway_mac: pod.veth.gateway_mac,
+                addresses: pod.endpoint.addresses.clone(),
+                tcp: ranges.tcp,
+                udp: ranges.udp,
+            })
+        });
+        self.router.lock().set_memif_ports(ports.collect());
     }
 
     fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {

@@ -93,6 +93,8 @@ mod tests {
             "handoff-full",
             "punt-failed",
             "tx-ring-full",
+            "memif-ring-full",
+            "memif-bad-descriptor",
         ];
         for reason in DropReason::ALL {
             let name = reason.label();

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use viaduct_api::explain::StepKind;
+use viaduct_api::explain::{ProbeProtocol, StepKind};
 use viaduct_api::policy::{PolicyWhy, TierAction};
 use viaduct_encap::ethernet;
 use viaduct_router::{Exception, Verdict};
@@ -10,6 +10,7 @@ use viaduct_router::{Exception, Verdict};
 use super::context::EvaluatedCase;
 use super::directory::EndpointLocation;
 use super::service;
+use crate::report::memif;
 
 impl EvaluatedCase<'_> {
     /// Describes a step that the packet passes. Returns `None` if the step has nothing to report.
@@ -28,6 +29,7 @@ impl EvaluatedCase<'_> {
             StepKind::Route => self.route(),
             StepKind::NextHop => self.next_hop(),
             StepKind::Size => self.size(),
+            StepKind::Memif => self.memif(),
         }
     }
 
@@ -75,6 +77,34 @@ impl EvaluatedCase<'_> {
         let all: Vec<String> = sends.into_iter().chain(gets).collect();
         (!all.is_empty())
             .then(|| format!("{}; packets above that rate are delayed", all.join(", ")))
+    }
+
+    /// Describes the memif interfaces of the local pods at either end.
+    fn memif(&self) -> Option<String> {
+        let (facts, all) = (self.packet?, memif::interfaces(self.case.inputs.view));
+        let find = |location: Option<EndpointLocation<'_>>| {
+            let id = location?.local_pod()?.id;
+            all.iter().find(|it| it.port.id == id)
+        };
+        let sender = find(self.from).filter(|it| it.status.client.is_some());
+        let sender = sender.map(|_| "the sender's memif client gets the same verdict".to_owned());
+        let receiver = find(self.to).map(|it| {
+            let ranges = match facts.protocol {
+                Some(ProbeProtocol::Tcp) => it.ranges.tcp.as_slice(),
+                Some(ProbeProtocol::Udp) => it.ranges.udp.as_slice(),
+                _ => &[],
+            };
+            let port = facts.ports.map_or(0, |(_, port)| port);
+            if !ranges.iter().any(|range| range.contains(&port)) {
+                format!("the pod's kernel receives it: memif is for {}", it.ranges)
+            } else if it.status.client.is_some() {
+                "the pod's memif client receives it".to_owned()
+            } else {
+                "the pod's kernel receives it: no memif client is connected".to_owned()
+            }
+        });
+        let texts: Vec<String> = sender.into_iter().chain(receiver).collect();
+        (!texts.is_empty()).then(|| texts.join("; "))
     }
 
     fn route(&self) -> Option<String> {

@@ -22,7 +22,7 @@ use super::packet::{protocol_from_number, transport_protocol};
 use crate::ipcache::ProxiedQuery;
 
 /// The steps of packet processing, in order.
-const STEPS: [StepKind; 10] = [
+const STEPS: [StepKind; 11] = [
     StepKind::Dns,
     StepKind::Service,
     StepKind::Frame,
@@ -33,6 +33,7 @@ const STEPS: [StepKind; 10] = [
     StepKind::NextHop,
     StepKind::HopLimit,
     StepKind::Size,
+    StepKind::Memif,
 ];
 
 impl ExplainCase<'_> {

@@ -10,7 +10,7 @@ use viaduct_kubernetes::{
 };
 use viaduct_model::{Cluster, NotEnforced};
 
-use super::datapath_annotation;
+use super::{datapath_annotation, memif_annotation};
 use crate::process::runtime;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
@@ -55,7 +55,7 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
 }
 
 /// Returns a warning for each NetworkPolicy and Service in the manifest files that exceeds a size
-/// limit, and for each skipped file, quoted `targetPort` and ignored datapath annotation.
+/// limit, and for each skipped file, quoted `targetPort` and ignored Pod annotation.
 ///
 /// # Errors
 /// When a thread cannot be started.
@@ -74,6 +74,10 @@ pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> 
     let pods = (cluster.pods.iter())
         .filter(|(_, pod)| datapath_annotation::is_annotated(config, pod))
         .filter_map(|(name, pod)| datapath_annotation::problem(config, name, pod, None));
+    let pods = pods.chain(cluster.pods.iter().filter_map(|(name, pod)| {
+        let refusal = memif_annotation::check(config, name, pod)?.err()?;
+        Some(refusal.of_pod(name, Some(&**pod)))
+    }));
     let problems = policies.chain(services).chain(pods).chain(ignored.cloned());
     Ok(problems
         .map(|it| format!("{it}. To fix it: {}", it.fix))

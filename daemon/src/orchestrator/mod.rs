@@ -39,10 +39,9 @@ use self::handle::{ChangeReplySender, QueuedChange};
 pub(crate) use self::handle::{ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot};
 use crate::gossip::announcer::{GOSSIP_STOPPED, NodeAdvertiser};
 use crate::gossip::peers;
-use crate::kubernetes::datapath_annotation::is_annotated;
 use crate::state::desired::{DesiredState, RepeatedAdd, parse_entry};
 use crate::state::local_pods;
-use crate::state::merge::{MergeResult, MissingVteps};
+use crate::state::merge::{MergeResult, MissingVteps, is_annotated};
 use crate::state::remote_pods::RemotePods;
 use crate::util::watch::wait_for_change;
 
@@ -75,7 +74,7 @@ pub(crate) struct Orchestrator {
     /// learned from the API servers.
     pods: Option<watch::Receiver<PodsByNode>>,
     remote_pods: RemotePods,
-    /// This node's pods that have a datapath annotation.
+    /// This node's pods that have a datapath or memif annotation.
     annotated_pods: PodSubset,
     /// The addresses at which the node-local DNS server responds.
     dns: watch::Receiver<Vec<IpAddr>>,

@@ -128,6 +128,7 @@ mod tests {
             not_xdp: None,
             af_xdp: false,
             lacks_fallback: false,
+            memif_budget: None,
             preallocate: true,
             clsact: false,
             flows: true,

@@ -7,6 +7,7 @@ mod host_check;
 mod interfaces;
 mod kernel_modules;
 mod limits;
+mod memif;
 mod udp_ports;
 
 use std::io;
@@ -80,6 +81,7 @@ pub(crate) fn findings(config: &Config, running: bool) -> Vec<Finding> {
         ));
     }
     findings.extend(encryption::findings(config, running));
+    findings.extend(memif::findings(config));
     findings.extend(gateway_conflicts(config));
     findings
 }

@@ -15,6 +15,7 @@ use viaduct_router::{BpfVerdictCounts, DropReason, DsrDrops, Router, SocketTotal
 use super::ReportView;
 use super::conntrack::{self, CONNTRACK, QUOTA};
 use super::dsr::dsr_drops;
+use super::memif::TAP_FULL;
 use crate::datapath::counter_history::{CounterSample, WorkerSample};
 use crate::ipcache::PodLookup;
 use crate::process::procfs;
@@ -89,6 +90,9 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
         let refused = router.fast_path_totals(*id).refused;
         let (reason, meaning) = TRUNK_FULL;
         list.push(row(port, DropVerdict::Hook, reason, refused, meaning));
+        let at_tap = router.memif_status(*id).map_or(0, |it| it.tap_drops);
+        let (reason, meaning) = TAP_FULL;
+        list.push(row(port, DropVerdict::Kernel, reason, at_tap, meaning));
         for (reason, packets) in shaping_drops(view, port.name) {
             let (label, meaning) = (reason.label(), reason.sentence());
             list.push(row(port, DropVerdict::Kernel, label, packets, meaning));
@@ -352,7 +356,7 @@ pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
             bail!("--reason: {named:?} counts network policy denials; use --verdict refused");
         }
         let sockets = socket_drops(SocketTotals::default());
-        if [CONNTRACK.0, QUOTA.0].contains(&named)
+        if [CONNTRACK.0, QUOTA.0, TAP_FULL.0].contains(&named)
             || (dsr_drops(DsrDrops::default()).iter()).any(|it| it.0 == named)
             || sockets.iter().any(|(_, name, ..)| *name == named)
         {

@@ -25,6 +25,7 @@ pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
         ("kubernetes", config.kubernetes.is_some()),
         ("load_balancer", config.load_balancer.is_some()),
         ("masquerade", config.slow_path.masquerade),
+        ("memif", config.memif.enabled),
         ("metrics", config.metrics.is_some()),
         (
             "native_routing",

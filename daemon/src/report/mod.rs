@@ -15,6 +15,7 @@ mod flows;
 mod gossip;
 mod history;
 mod installation;
+pub(crate) mod memif;
 pub(crate) mod metrics;
 mod nodes;
 mod objects;

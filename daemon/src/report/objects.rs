@@ -25,12 +25,13 @@ pub(crate) fn object_problems(view: &ReportView<'_>) -> Vec<Problem> {
 /// Returns those of the problems that only this node knows.
 pub(super) fn local_pod_problems(view: &ReportView<'_>) -> Vec<Problem> {
     let problems = view.domains.iter().flat_map(|it| it.pod_problems.clone());
-    let problems = problems.chain(super::bandwidth::blocked_pods(view).0);
+    let problems = problems.chain(super::bandwidth::unshaped_pods(view).0);
     let with_uid = |mut problem: Problem| {
         let pod = view.state.pods.get(&problem.object.name);
         problem.object = problem.object.with_uid(pod.and_then(|it| it.uid.clone()));
         problem
     };
     let of_annotations = view.state.merged.pod_problems.iter().cloned();
+    let of_annotations = of_annotations.chain(super::memif::problems(view).0);
     problems.map(with_uid).chain(of_annotations).collect()
 }

@@ -12,7 +12,7 @@ use viaduct_router::{
     XdpMode as RouterXdpMode,
 };
 
-use super::{ReportView, datapath_health};
+use super::{ReportView, datapath_health, memif};
 use crate::ipcache::PodLookup;
 use crate::process::procfs::{self, NetDevCounters};
 
@@ -66,8 +66,9 @@ fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port:
     }
     let fast_path = router.fast_path_totals(id);
     let sockets = router.socket_totals(id);
+    let at_tap = port.memif.as_ref().map_or(0, |it| it.tap_drops);
     Port {
-        kernel_drops: Some(sockets.rx_dropped + sockets.rx_ring_full + fast_path.refused),
+        kernel_drops: Some(sockets.rx_dropped + sockets.rx_ring_full + fast_path.refused + at_tap),
         sockets: Some(SocketCounters {
             rx_dropped: sockets.rx_dropped,
             rx_ring_full: sockets.rx_ring_full,
@@ -154,13 +155,15 @@ fn underlay_total(router: &Router, devices: &[(&str, NetDevCounters)]) -> NetDev
 /// Returns a pod's total traffic on all datapaths. The packets that the kernel forwards appear only
 /// in the counters of the pod's `veth`.
 fn pod_total(router: &Router, id: PortId, veth: Option<&NetDevCounters>) -> NetDevCounters {
-    match veth {
-        Some(veth) => NetDevCounters {
-            received: veth.received,
-            sent: add(veth.sent, router.bypassed_veth(id)),
-        },
-        None => without_kernel(&router.port_totals(id), router.fast_path_totals(id)),
+    let own = without_kernel(&router.port_totals(id), router.fast_path_totals(id));
+    let Some(veth) = veth else { return own };
+    let (mut received, mut sent) = (veth.received, add(veth.sent, router.bypassed_veth(id)));
+    // Most memif packets bypass the veth. Both counts are then lower bounds.
+    if router.memif_status(id).is_some() {
+        received = [0, 1].map(|n| received[n].max(own.received[n]));
+        sent = [0, 1].map(|n| sent[n].max(own.sent[n]));
     }
+    NetDevCounters { received, sent }
 }
 
 const fn traffic(NetDevCounters { received, sent }: NetDevCounters) -> TrafficCounters {
@@ -178,6 +181,8 @@ pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
     let veths = view.agent.ports.iter().map(|it| it.interface.clone());
     let veths: Vec<_> = veths.collect();
     let veths: HashMap<_, _> = procfs::interface_counters(&veths).into_iter().collect();
+    let memifs = memif::interfaces(view).into_iter();
+    let mut memifs: HashMap<_, _> = memifs.map(|it| (it.port.id, it.status)).collect();
     let router = view.router.lock();
     let problem = &view.agent.underlay_problem;
     let underlay = Port {
@@ -200,6 +205,7 @@ pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
         let pod = pods.by_port(it);
         let (id, veth) = (PortId(it.id), veths.get(it.interface.as_str()));
         let port = Port {
+            memif: memifs.remove(&it.id),
             pod: pod.map(ToString::to_string),
             labels: pod.and_then(|pod| pods.labels(pod)).cloned(),
             total: traffic(pod_total(&router, id, veth)),

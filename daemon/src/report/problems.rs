@@ -49,7 +49,8 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         bgp.map(|(text, fix)| NodeProblem::minor("bgp", text.clone(), fix.map(str::to_owned))),
     );
     all.extend(kernel_fallback(view));
-    all.extend(super::bandwidth::blocked_pods(view).1);
+    all.extend(super::bandwidth::unshaped_pods(view).1);
+    all.extend(super::memif::problems(view).1);
     all.extend(super::conntrack::quota_problems(view));
     all.extend(tables(view).into_iter().filter_map(TableUsage::problem));
     let services = view.services.iter();

@@ -87,9 +87,8 @@ pub(super) fn initial_merge(
     let nodes = gossip.map(|gossip| gossip.handle().nodes());
     let nodes = nodes.as_ref().map(|nodes| nodes.borrow().clone());
     let mut merged = MergeResult::new(desired, addresses, nodes.as_ref(), state);
-    if let Some(state) = state {
-        merged.apply_annotations(desired, &state.cluster.pods);
-    }
+    let pods = state.map(|it| it.cluster.pods.clone());
+    merged.apply_annotations(desired, &pods.unwrap_or_default());
     merged.log_new_rejections(&MergeResult::default());
     options.ports.clone_from(&merged.wanted.ports);
     options.routes = Arc::new(merged.wanted.routes.clone());

@@ -25,7 +25,7 @@ use viaduct_gossip::{Gossip, GossipHandle};
 use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
 use viaduct_process::{http, rlimits};
-use viaduct_router::{Router, attached_program_ids};
+use viaduct_router::{Router, attached_program_ids, trim_heap};
 
 use self::datapath::{data_plane, finish_takeover, install_steering_filters, record_pin_ownership};
 use self::initial_state::{
@@ -217,7 +217,7 @@ async fn serve(
     let nodes = handle.as_ref().map(GossipHandle::nodes);
     let encrypting = encryption.run(changes.states(), nodes, control, &kernel);
     let handler = ControlHandler {
-        containers: CniHandler::new(changes.clone(), agent.status()),
+        containers: CniHandler::new(changes.clone(), agent.status(), router.clone()),
         router: router.clone(),
         agent: agent.status(),
         orchestrator: changes,
@@ -240,6 +240,8 @@ async fn serve(
     };
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
     finish_takeover(&router, &handler.orchestrator.states().borrow());
+    // The start frees about 15 MB of temporary data.
+    trim_heap();
     let supervisor = notify_ready(config);
 
     let mut failure = None;

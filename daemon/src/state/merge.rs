@@ -14,9 +14,10 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Objects, Pod, Problem};
 
 use super::desired::DesiredState;
-use super::{pod_datapath, source_grants};
+use super::{pod_datapath, pod_memif, source_grants};
 use crate::datapath::options::{network_options, port_options, route_options};
 use crate::kubernetes::cluster;
+use crate::kubernetes::memif_annotation::MemifProblem;
 
 /// How long a remote node's VTEP can remain unknown before a warning is logged.
 const VTEP_GRACE: Duration = Duration::from_secs(30);
@@ -29,6 +30,13 @@ pub(crate) struct MergeResult {
     pub(crate) refused: Vec<RejectedEntry>,
     /// The problems of the local pods whose datapath annotation is ignored.
     pub(crate) pod_problems: Vec<Problem>,
+    /// The refused requests for memif.
+    pub(crate) memif_problems: Vec<MemifProblem>,
+}
+
+/// Returns whether [`MergeResult::apply_annotations`] needs `pod`.
+pub(crate) fn is_annotated(config: &Config, pod: &Pod) -> bool {
+    (pod.datapath.is_some() || pod.memif_ports.is_some()) && pod.is_on(&config.node.name)
 }
 
 impl MergeResult {
@@ -53,16 +61,18 @@ impl MergeResult {
             wanted,
             refused,
             pod_problems: Vec::new(),
+            memif_problems: Vec::new(),
         }
     }
 
-    /// Applies the datapath annotations of this node's pods among `pods`.
+    /// Applies the annotations of this node's pods among `pods`, and all other requests for memif.
     pub(crate) fn apply_annotations(
         &mut self,
         desired: &DesiredState,
         pods: &Objects<ObjectName, Pod>,
     ) {
         self.pod_problems = pod_datapath::apply(desired, pods, &mut self.wanted.ports);
+        self.memif_problems = pod_memif::apply(desired, pods, &mut self.wanted.ports);
     }
 
     /// Returns a pod or route that was added by a command, and that this merge rejects although the

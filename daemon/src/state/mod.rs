@@ -7,5 +7,6 @@ pub(crate) mod desired;
 pub(crate) mod local_pods;
 pub(crate) mod merge;
 mod pod_datapath;
+pub(crate) mod pod_memif;
 pub(crate) mod remote_pods;
 mod source_grants;

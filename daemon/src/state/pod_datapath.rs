@@ -40,7 +40,7 @@ pub(super) fn apply(
 
 /// Returns whether `port` is an interface of `pod`. The name from a CNI request takes precedence
 /// over addresses, because a stale Pod object can list a reused address.
-fn belongs_to(
+pub(super) fn belongs_to(
     port: &PortOptions,
     container: Option<&PodName>,
     name: &ObjectName,

@@ -47,20 +47,29 @@ Takes the tables. The rules are those of config/src/validate. */}}
 {{- end }}
 {{- end }}
 
-{{/* Renders the agent's resources. AF_XDP mode raises each request that has its default from
-values.yaml, unless it has a limit, which the result might exceed. */}}
+{{/* Renders the agent's resources. AF_XDP mode and memif raise each request that has its default
+from values.yaml, unless it has a limit, which the result might exceed. */}}
 {{- define "viaduct.resources" -}}
 {{- $resources := .Values.resources }}
-{{- if and (.Values.afXdp).enabled ($resources).requests }}
-  {{- $resources = deepCopy $resources }}
+{{- $cpu := "100m" }}
+{{- $memory := 300 }}
+{{- if (.Values.afXdp).enabled }}
   {{- $workers := .Values.config.workers | default dict }}
   {{- $count := int ($workers.count | default .Values.afXdp.workers | default 1) }}
   {{- $pods := $workers.max_pods | default $workers.max_ports | default 110 }}
   {{- $queues := mul $pods (.Values.afXdp.podQueues | default 1) }}
   {{- /* 150 MiB, 45 per worker and 2.1 per pod queue, kernel memory included. */}}
-  {{- $memory := add 150 (mul 45 $count) (div (mul 21 $queues) 10) | max 300 }}
+  {{- $memory = add 150 (mul 45 $count) (div (mul 21 $queues) 10) | max 300 }}
   {{- /* kubeadm's control plane and CoreDNS leave 1150m of two CPUs, and the ingress takes 100m. */}}
-  {{- $needed := dict "cpu" $count "memory" (printf "%dMi" $memory) }}
+  {{- $cpu = $count }}
+{{- end }}
+{{- if (.Values.memif).enabled }}
+  {{- /* A shared page is charged to the cgroup that touches it first, which can be the agent's. */}}
+  {{- $memory = add $memory (.Values.memif.memoryMB | default 256) }}
+{{- end }}
+{{- if ($resources).requests }}
+  {{- $resources = deepCopy $resources }}
+  {{- $needed := dict "cpu" $cpu "memory" (printf "%dMi" $memory) }}
   {{- range $name, $default := dict "cpu" "100m" "memory" "300Mi" }}
     {{- $limit := get ($resources.limits | default dict) $name }}
     {{- if and (eq (get $resources.requests $name | toString) $default) (not $limit) }}

@@ -26,6 +26,10 @@
   {{- if $values.nativeRouting.enabled }}{{ fail "encryption.enabled excludes nativeRouting.enabled" }}{{ end }}
   {{- $_ := set $tables "encryption" (dict "mode" $values.encryption.mode) }}
 {{- end }}
+{{- if ($values.memif).enabled }}
+  {{- $namespaces := $values.memif.namespaces | default nil | required "memif.enabled needs at least one entry in memif.namespaces" }}
+  {{- $_ := set $tables "memif" (dict "enabled" true "namespaces" $namespaces "memory_mb" $values.memif.memoryMB) }}
+{{- end }}
 {{- if $values.metrics.enabled }}{{ $_ := set $tables "metrics" dict }}{{ end }}
 {{- if $values.dns.enabled }}{{ $_ := set $tables "dns" dict }}{{ end }}
 {{- if $values.loadBalancer.enabled }}
@@ -49,11 +53,14 @@
 {{- end }}
 
 {{- /* A feature's switch also selects its RBAC rules and workloads, so `config` cannot replace it. */}}
-{{- $switches := dict "encryption" "encryption" "metrics" "metrics" "dns" "dns" "load_balancer" "loadBalancer" "ingress" "ingress" "gossip" "gossip" }}
+{{- $switches := dict "encryption" "encryption" "metrics" "metrics" "dns" "dns" "load_balancer" "loadBalancer" "ingress" "ingress" "gossip" "gossip" "memif" "memif" }}
 {{- $reserved := dict
   "af_xdp.enabled" "afXdp.enabled"
   "af_xdp.pod_queues" "afXdp.podQueues"
   "af_xdp.annotation_namespaces" "afXdp.annotationNamespaces"
+  "memif.enabled" "memif.enabled"
+  "memif.namespaces" "memif.namespaces"
+  "memif.memory_mb" "memif.memoryMB"
   "kubernetes.services" "services.enabled"
   "kubernetes.policies" "policies.enabled"
   "kubernetes.cilium_policies" "policies.cilium"

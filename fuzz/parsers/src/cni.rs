@@ -65,6 +65,7 @@ fn add(variables: &str, input: &Value) -> Result<(), CniError> {
         addresses: addresses.clone(),
         mac: runtime.mac.clone().or_else(|| environment.mac.clone()),
         mtu: configuration.mtu,
+        memif_ports: environment.memif_ports.clone(),
         bandwidth: runtime.bandwidth,
         port_mappings: runtime.port_mappings.clone(),
         labels: labels(input)?,

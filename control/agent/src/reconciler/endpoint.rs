@@ -11,7 +11,7 @@ use super::backoff::InterfaceBackoff;
 use super::network_id;
 use super::tracked_link::TrackedLink;
 use crate::binding::InterfaceBinding;
-use crate::data_plane::DataPlaneError;
+use crate::data_plane::{DataPlaneError, VethEnds};
 use crate::observe::ObservedPort;
 use crate::options::PortOptions;
 
@@ -28,6 +28,8 @@ pub(super) struct Port {
     pub(super) own_xdp: bool,
     /// The last observed ifindex and name of the pod's interface.
     pub(super) link: TrackedLink,
+    /// The pod's veth pair while it exists, even if the datapath is detached from it.
+    pub(super) veth: Option<VethEnds>,
     /// The pod's backoff timer. While the pod is down, the timer schedules attempts to attach the
     /// datapath to the pod. Shortly after the pod comes up, the timer schedules further checks of
     /// the pod's interface.
@@ -148,6 +150,7 @@ impl Port {
             options,
             state: EndpointState::Down(DownReason::New),
             own_xdp: false,
+            veth: None,
             backoff: InterfaceBackoff::default(),
         })
     }
@@ -156,6 +159,20 @@ impl Port {
     pub(super) fn bind(&mut self, desired: &InterfaceBinding) {
         self.options.binding.set_desired(desired);
         self.desired_binding.clone_from(desired);
+    }
+
+    /// Records the ends of the pod's veth pair. Keeps the pod's MAC if it cannot be observed.
+    pub(super) fn observe_veth(&mut self, observed: &ObservedPort) {
+        let link = observed.link.as_ref();
+        let link = link.filter(|it| self.options.binding.accepts(it));
+        self.veth = link.and_then(|link| {
+            let known = self.veth.filter(|it| it.ifindex == link.index);
+            Some(VethEnds {
+                ifindex: link.index,
+                gateway_mac: link.mac?,
+                mac: observed.mac.or(known.map(|it| it.mac))?,
+            })
+        });
     }
 
     /// Returns whether the current name, ifindex or MAC of the pod's interface differs from the

@@ -38,6 +38,7 @@ impl<D: DataPlane> Reconciler<D> {
         let Some(port) = self.ports.get_mut(id) else {
             return;
         };
+        port.observe_veth(observed);
         if let Some(link) = &observed.link {
             if let Err(reason) = check_binding(&port.options, link) {
                 port.link = TrackedLink::default();
@@ -117,6 +118,7 @@ impl<D: DataPlane> Reconciler<D> {
             .ports
             .iter()
             .map(|(&id, port)| (id, desired.iter().find(|it| it.is_same_pod(&port.options))));
+        let mut ids = Vec::new();
         for (id, wanted) in matches.collect::<Vec<_>>() {
             if let Some(wanted) = wanted {
                 self.set_af_xdp(id, wanted.af_xdp, now);
@@ -127,10 +129,13 @@ impl<D: DataPlane> Reconciler<D> {
             } else {
                 info!(pod = self.ports.pod_name(id), "the pod was removed");
             }
-            self.ports.remove(id);
+            ids.extend(self.ports.remove_or_renew(id, desired));
             self.data_plane.forget_port(id);
         }
-        self.ports.upsert(desired)
+        ids.extend(self.ports.upsert(desired));
+        // A removed pod's client must be gone before another pod comes up with its ID.
+        self.data_plane.set_memif_pods(&self.ports.memif_pods());
+        ids
     }
 
     fn set_af_xdp(&mut self, id: PortId, af_xdp: bool, now: Instant) {

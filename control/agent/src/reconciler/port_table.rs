@@ -8,6 +8,7 @@ use viaduct_encap::MacAddr;
 use viaduct_fib::{MAX_PORTS, PortId};
 
 use super::endpoint::{DownReason, EndpointState, Port};
+use crate::data_plane::MemifPod;
 use crate::options::{AgentOptions, PortOptions};
 
 pub(crate) struct PortTable(BTreeMap<PortId, Port>);
@@ -20,13 +21,19 @@ impl PortTable {
         Self(ports.collect())
     }
 
-    /// Updates the bindings of known pods and adds the others. Returns the new pods' IDs.
+    /// Updates the bindings and memif ports of known pods, and adds the others. Returns the new
+    /// pods' IDs.
     pub(super) fn upsert(&mut self, desired: &[PortOptions]) -> Vec<PortId> {
         let mut new = Vec::new();
         for options in desired {
             let mut ports = self.0.values_mut();
             match ports.find(|port| port.options.is_same_pod(options)) {
-                Some(port) => port.bind(&options.binding),
+                Some(port) => {
+                    port.bind(&options.binding);
+                    let endpoint = &mut port.options.endpoint;
+                    endpoint.memif_ports.clone_from(&options.memif_ports);
+                    endpoint.netns.clone_from(&options.netns);
+                }
                 None => new.extend(Port::new(options.clone())),
             }
         }
@@ -44,8 +51,31 @@ impl PortTable {
         ids
     }
 
-    pub(super) fn remove(&mut self, id: PortId) {
-        self.0.remove(&id);
+    /// Removes a pod. If `desired` has it with other options and with memif, adds it again under
+    /// the same ID, so that its client stays connected, and returns that ID.
+    pub(super) fn remove_or_renew(
+        &mut self,
+        id: PortId,
+        desired: &[PortOptions],
+    ) -> Option<PortId> {
+        let Port { options, veth, .. } = self.0.remove(&id)?;
+        let wanted = desired.iter().find(|it| {
+            it.memif_ports.is_some() && it.name == options.name && it.interface == options.interface
+        })?;
+        let mut port = Port::new(wanted.clone())?;
+        port.veth = veth;
+        self.0.insert(id, port);
+        Some(id)
+    }
+
+    /// Returns the pods that have memif ports and a veth pair.
+    pub(super) fn memif_pods(&self) -> Vec<MemifPod<'_>> {
+        let pods = self.0.iter().filter_map(|(&id, port)| {
+            let endpoint = &port.options.endpoint;
+            let veth = port.veth.filter(|_| endpoint.memif_ports.is_some())?;
+            Some(MemifPod { id, veth, endpoint })
+        });
+        pods.collect()
     }
 
     pub(super) fn get(&self, id: PortId) -> Option<&Port> {

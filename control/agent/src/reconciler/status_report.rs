@@ -16,8 +16,10 @@ use crate::options::{AgentOptions, RouteOptions};
 use crate::status::{AgentStatus, NodeRoute, PortState, PortStatus, RouteState, UnderlayStatus};
 
 impl<D: DataPlane> Reconciler<D> {
-    /// Publishes a new status if anything has changed.
+    /// Ends a reconciliation: updates the memif interfaces, and publishes a new status if anything
+    /// has changed.
     pub(crate) fn report(&mut self) {
+        self.data_plane.set_memif_pods(&self.ports.memif_pods());
         self.status_stale |= self.fib.take_status_stale();
         if !self.status_stale {
             return;

@@ -7,14 +7,16 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use viaduct_model::intern::intern;
 use viaduct_model::{
-    Cluster, DATAPATH_ANNOTATION, DatapathPreference, HostPort, NamedPort, ObjectName, Objects,
-    Pod, SOCKET_LB_ANNOTATION, SocketLbPreference, protocol,
+    Cluster, DATAPATH_ANNOTATION, DatapathPreference, HostPort, MEMIF_ANNOTATION, NamedPort,
+    ObjectName, Objects, Pod, SOCKET_LB_ANNOTATION, SocketLbPreference, protocol,
 };
 
 use super::{StoredKind, metadata, namespaced_name};
 
 /// The annotation on a mirror pod that holds the UID of the kubelet's static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+/// The length to which a memif annotation is truncated. A valid one is shorter.
+const MAX_MEMIF_CHARS: usize = 1024;
 /// The keys of the annotations and labels with which service meshes mark their pods. Each key is
 /// paired with the values that mark a pod as part of a mesh. An empty list of values matches any
 /// value.
@@ -132,12 +134,14 @@ impl StoredKind for PodObject {
         let annotations = self.metadata.annotations.as_ref();
         let mirrored = annotations.and_then(|it| it.get(MIRROR_ANNOTATION).cloned());
         let datapath = annotations.and_then(|it| it.get(DATAPATH_ANNOTATION));
+        let memif_ports = annotations.and_then(|it| it.get(MEMIF_ANNOTATION));
         Pod {
             datapath: datapath.map(|it| match it.trim() {
                 "af-xdp" => DatapathPreference::AfXdp,
                 "fast-path" => DatapathPreference::FastPath,
                 _ => DatapathPreference::Invalid,
             }),
+            memif_ports: memif_ports.map(|it| it.chars().take(MAX_MEMIF_CHARS).collect()),
             socket_lb: socket_lb_preference(&self.metadata),
             uid: mirrored.or(self.metadata.uid),
             awaits_ip: is_pending

@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use viaduct_model::{DATAPATH_ANNOTATION, NotEnforced, ObjectName, ObjectRef, Problem};
+use viaduct_model::{
+    DATAPATH_ANNOTATION, MEMIF_ANNOTATION, NotEnforced, ObjectName, ObjectRef, Problem,
+};
 
 use super::decode::decode;
 use super::endpoint_slices::ServiceSelector;
@@ -124,9 +126,9 @@ pub(super) fn read(text: &str, node: Option<&str>, mode: ReadMode) -> ParsedMani
 /// Returns whether the node `own` needs a Pod even without policies and Services.
 fn is_pod_needed(pod: &Node<'_>, own: &str) -> bool {
     match pod.text_at(&["spec", "nodeName"]) {
-        None => pod
-            .at(&["metadata", "annotations", DATAPATH_ANNOTATION])
-            .is_some(),
+        None => [DATAPATH_ANNOTATION, MEMIF_ANNOTATION]
+            .into_iter()
+            .any(|key| pod.at(&["metadata", "annotations", key]).is_some()),
         Some(name) => name == own,
     }
 }

@@ -371,6 +371,20 @@ mod tests {
     }
 
     #[test]
+    fn version_4_holds_the_memif_ports_of_annotated_pods_only() {
+        let text = include_str!("../../../../tests/compat/version-4-memif.cluster");
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("node.cluster");
+        fs::write(&file, text).expect("written");
+        let (cluster, at) = read(&file).expect("it can be read");
+        let ports = cluster.pods.values().map(|it| it.memif_ports.as_deref());
+        assert!(ports.eq([Some("udp:2152"), None]));
+        let mut saved = CacheFile::new(&file);
+        saved.write(&cluster, at, false).expect("written");
+        assert_eq!(fs::read_to_string(&file).expect("text"), text);
+    }
+
+    #[test]
     fn changes_are_appended_until_compaction() {
         let directory = tempfile::tempdir().expect("a folder");
         let file = directory.path().join("node.cluster");

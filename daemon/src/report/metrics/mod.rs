@@ -5,6 +5,7 @@ mod cluster;
 mod dns;
 mod encryption;
 pub(crate) mod exposition;
+mod memif;
 mod tables;
 mod traffic;
 
@@ -48,6 +49,7 @@ pub(crate) fn metrics(
     if view.config().metrics.as_ref().is_some_and(|it| it.per_pod) {
         traffic::pods(&mut all, view, counters);
     }
+    memif::interfaces(&mut all, view, counters);
     workers(&mut all, view, inputs.process);
     tables::usage(&mut all, &super::tables::tables(view));
     cluster::routes(&mut all, view);

@@ -14,6 +14,7 @@ use crate::report::datapath_health;
 use crate::report::drops::{
     PolicyDenials, SEVERAL, TRUNK_FULL, bpf_drops, shaping_drops, socket_drops,
 };
+use crate::report::memif;
 
 /// The traffic counts for the receive and the transmit direction. Each entry holds the direction's
 /// label, a packet count and a byte count.
@@ -194,6 +195,10 @@ pub(super) fn drops(
         [("by", "kernel"), ("reason", CONNTRACK.0)],
         conntrack::dropped(),
     );
+    for it in memif::interfaces(view) {
+        let labels = [("by", "kernel"), ("reason", memif::TAP_FULL.0)];
+        counters.add(family, labels, (&it.port.name, it.status.tap_drops));
+    }
     // The kernel's counters restart at zero with each new socket or qdisc.
     for (name, totals) in sockets {
         for (reason, count) in shaping_drops(view, name) {

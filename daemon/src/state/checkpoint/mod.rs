@@ -7,6 +7,8 @@
 //! interface with the same name is not mistaken for it.
 
 mod mirror;
+#[cfg(test)]
+mod tests;
 
 use std::fs;
 use std::io::{self, Write};
@@ -56,12 +58,26 @@ pub(crate) struct ContainerRecord {
     /// example, in records that an earlier Viaduct release wrote.
     #[serde(default)]
     pub(crate) namespace: Option<NetworkNamespace>,
+    /// The namespace's path, if `namespace` is `None` because the kernel has no netns cookies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) netns: Option<PathBuf>,
+    /// The unvalidated value of `MEMIF_PORTS` in the CNI arguments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) memif_ports: Option<String>,
     /// The result that the CNI ADD returned.
     pub(crate) attached: AddResult,
     /// Whether this record was reconstructed from the container's network interface. A
     /// reconstructed record might be incomplete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) adopted: bool,
+}
+
+impl ContainerRecord {
+    /// Returns the path of the container's network namespace, if known.
+    pub(crate) fn netns_path(&self) -> Option<&Path> {
+        let path = self.namespace.as_ref().map_or(&self.netns, |it| &it.path);
+        path.as_deref()
+    }
 }
 
 /// A reference to a container's network namespace.
@@ -132,8 +148,46 @@ struct CheckpointFile {
     boot: String,
     #[serde(default)]
     released: Vec<ReleasedAddress>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    memif: Vec<MemifKeys>,
 }
 
+/// The memif keys of a `pod add`. Earlier releases skip them here, but would reject the whole file
+/// for an unknown key in a pod's entry.
+#[derive(Serialize, Deserialize)]
+struct MemifKeys {
+    /// The pod's index in `commands`.
+    command: usize,
+    ports: Option<String>,
+    netns: String,
+}
+
+impl MemifKeys {
+    /// Moves the keys out of the pods' entries.
+    fn take(commands: &mut [CheckpointEntry]) -> Vec<Self> {
+        let keys = commands.iter_mut().enumerate().filter_map(|(command, it)| {
+            let ConfigEntry::Port(pod) = &mut it.entry else {
+                return None;
+            };
+            Some(Self {
+                command,
+                netns: pod.netns.take()?,
+                ports: pod.memif_ports.take(),
+            })
+        });
+        keys.collect()
+    }
+
+    fn restore(self, commands: &mut [CheckpointEntry]) {
+        let entry = commands.get_mut(self.command).map(|it| &mut it.entry);
+        if let Some(ConfigEntry::Port(pod)) = entry {
+            (pod.memif_ports, pod.netns) = (self.ports, Some(self.netns));
+        }
+    }
+}
+
+/// The format version. A field that earlier releases can skip needs no new one, which would cost
+/// them all entries after a rollback.
 const VERSION: u32 = 1;
 /// The file name suffix of the backup file that holds the checkpoint's previous contents.
 const BACKUP_SUFFIX: &str = "before";
@@ -252,12 +306,13 @@ impl Checkpoint {
     ///
     /// # Errors
     /// When the file cannot be written. The old one is still there.
-    pub(crate) fn write(&self, data: CheckpointData, netns: &NetnsId) -> io::Result<()> {
+    pub(crate) fn write(&self, mut data: CheckpointData, netns: &NetnsId) -> io::Result<()> {
         if data == CheckpointData::default() {
             return self.remove();
         }
         let written = CheckpointFile {
             version: VERSION,
+            memif: MemifKeys::take(&mut data.commands),
             commands: data.commands,
             boot: netns.boot.clone(),
             released: data.released,
@@ -317,6 +372,9 @@ impl CheckpointFile {
             mut released,
             ..
         } = self;
+        for keys in self.memif {
+            keys.restore(&mut commands);
+        }
         if self.boot != boot {
             commands.retain(|command| command.container.is_none());
             released.clear();
@@ -338,156 +396,4 @@ fn parse(text: &[u8]) -> Result<CheckpointFile, &'static str> {
     let written = serde_json::from_str::<CheckpointFile>(json).ok();
     let written = written.filter(|it| it.version == VERSION);
     written.ok_or("has the format of a newer release")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use viaduct_config::RouteEntry;
-
-    fn sample_data() -> CheckpointData {
-        let pod = PodEntry {
-            interface: Some("veth-web".to_owned()),
-            addresses: Some(vec!["10.244.1.2".to_owned()]),
-            ..PodEntry::default()
-        };
-        let route = RouteEntry {
-            prefixes: Some(vec!["10.244.7.0/24".to_owned()]),
-            ..RouteEntry::default()
-        };
-        let device = StoredInterface {
-            index: 7,
-            mac: Some(StoredMac(MacAddr([2, 0, 0, 0, 0, 1]))),
-            place: NetnsId::default(),
-        };
-        let commands = vec![
-            CheckpointEntry {
-                entry: ConfigEntry::Port(pod),
-                endpoint: None,
-                device: Some(device),
-                container: None,
-            },
-            CheckpointEntry {
-                entry: ConfigEntry::Route(route),
-                endpoint: None,
-                device: None,
-                container: None,
-            },
-        ];
-        CheckpointData {
-            commands,
-            released: Vec::new(),
-        }
-    }
-
-    /// Returns a checkpoint whose backup copy is stored in an ordinary directory instead of in
-    /// bpffs.
-    fn checkpoint(directory: &Path) -> Checkpoint {
-        let runtime = RuntimeConfig {
-            directory: directory.to_owned(),
-            bpffs: directory.join("bpffs"),
-        };
-        fs::create_dir_all(runtime.pin_directory("node-a")).expect("a directory");
-        Checkpoint::new(&runtime, "node-a")
-    }
-
-    #[test]
-    fn any_damage_is_reported_and_loses_nothing() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let checkpoint = checkpoint(directory.path());
-        let (path, here) = (&checkpoint.path, NetnsId::default());
-        assert_eq!(checkpoint.read(&here), (CheckpointData::default(), None));
-        checkpoint.write(sample_data(), &here).expect("written");
-        assert_eq!(checkpoint.read(&here), (sample_data(), None));
-        let recovers = |fault: &str| {
-            let (read, notice) = checkpoint.read(&here);
-            assert_eq!(read, sample_data(), "{fault}");
-            assert!(notice.expect("a notice").contains(fault), "{fault}");
-            assert!(!path.exists());
-        };
-        let good = fs::read(path).expect("there");
-        for offset in 0..good.len() {
-            let mut flipped = good.clone();
-            flipped[offset] ^= 1;
-            for bad in [&good[..offset], &flipped] {
-                fs::write(path, bad).expect("written");
-                recovers("is damaged");
-                assert_eq!(fs::read(with_suffix(path, "damaged")).expect("kept"), bad);
-            }
-        }
-        recovers("is missing");
-        let newer = r#"{"version":2,"commands":[]}"#;
-        let sum = fnv1a(newer.as_bytes());
-        fs::write(path, format!("{newer}\n{sum:016x}\n")).expect("written");
-        recovers("newer release");
-        for _ in 0..2 {
-            fs::create_dir_all(path.join("content")).expect("a directory");
-            recovers("cannot be read");
-        }
-        checkpoint
-            .write(CheckpointData::default(), &here)
-            .expect("removed");
-        assert_eq!(checkpoint.read(&here), (CheckpointData::default(), None));
-    }
-
-    #[test]
-    fn the_previous_version_is_the_last_resort() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let (checkpoint, here) = (checkpoint(directory.path()), NetnsId::default());
-        let mut long = sample_data();
-        long.commands = vec![long.commands[0].clone(); 100];
-        for version in [&long, &sample_data(), &long] {
-            checkpoint.write(version.clone(), &here).expect("written");
-            let mirrored = parse(&checkpoint.mirror.read()).expect("a whole copy");
-            assert_eq!(mirrored.commands, version.commands);
-        }
-        checkpoint.remove_mirror();
-        fs::write(&checkpoint.path, "garbage").expect("written");
-        assert_eq!(checkpoint.read(&here).0, sample_data());
-        // A failed write must not destroy the only backup.
-        fs::create_dir(with_suffix(&checkpoint.path, "new")).expect("a directory");
-        assert!(checkpoint.write(long, &here).is_err());
-        checkpoint.remove_mirror();
-        assert_eq!(checkpoint.read(&here).0, sample_data());
-    }
-
-    #[test]
-    fn an_ifindex_is_valid_only_in_its_namespace_and_boot() {
-        let device = |place| StoredInterface {
-            index: 7,
-            mac: Some(StoredMac(MacAddr([2, 0, 0, 0, 0, 1]))),
-            place,
-        };
-        let here = NetnsId {
-            boot: "a".to_owned(),
-            namespace: 1,
-        };
-        let rebooted = NetnsId {
-            boot: "b".to_owned(),
-            ..here.clone()
-        };
-        let elsewhere = NetnsId {
-            namespace: 2,
-            ..here.clone()
-        };
-        for (of, index) in [
-            (here.clone(), 7),
-            (rebooted, 0),
-            (elsewhere, 0),
-            (NetnsId::default(), 0),
-        ] {
-            let known = device(of).id_in(&here);
-            assert_eq!(known.index, index);
-            assert_eq!(known.mac, Some(MacAddr([2, 0, 0, 0, 0, 1])));
-        }
-        let old = r#"{"index":7,"mac":null}"#;
-        let old: StoredInterface = serde_json::from_str(old).expect("as releases before wrote it");
-        assert_eq!(
-            old.id_in(&here),
-            InterfaceId {
-                index: 0,
-                mac: None
-            }
-        );
-    }
 }

@@ -13,6 +13,7 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Option<&'static str> 
         ("[underlay]", old.underlay == new.underlay),
         ("[workers]", old.workers == new.workers),
         ("[af_xdp]", old.af_xdp == new.af_xdp),
+        ("[memif]", old.memif == new.memif),
         ("[ebpf]", old.hooks == new.hooks),
         ("[kernel_fallback]", old.slow_path == new.slow_path),
         ("[encryption]", old.encryption == new.encryption),

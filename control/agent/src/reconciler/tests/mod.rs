@@ -1,6 +1,7 @@
 //! Tests the reconciler with synthetic observations, a mock datapath and a real FIB.
 
 mod endpoints;
+mod memif;
 mod mtu;
 mod routes;
 mod updates;
