@@ -46,6 +46,8 @@ const KNOWN_MACS: &str = "macs_known";
 /// The set of (pod interface, pod MAC) pairs.
 const POD_MACS: &str = "pods_mac";
 
+const ORDINARY: &str = "ordinary";
+const VERIFIED: &str = "verified";
 const TUNNELS: &str = "tunnels";
 const DEFAULT_NETWORK: &str = "pods";
 const OTHER_NETWORKS: &str = "isolated";
@@ -55,6 +57,7 @@ const FOREIGN_SOURCE6: &str = "othersip6";
 
 const MULTICAST: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4);
 const BROADCAST: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::BROADCAST), 32);
+const FORBIDDEN_DESTINATIONS: [IpNet; 3] = [LOOPBACK, MULTICAST, BROADCAST];
 const UNSPECIFIED6: IpNet = prefix6([0; 8], 128);
 const LINK_LOCAL6: IpNet = prefix6([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10);
 const MULTICAST6: IpNet = prefix6([0xff00, 0, 0, 0, 0, 0, 0, 0], 8);
@@ -93,6 +96,8 @@ pub(super) fn fill(
     }
     table.add_chain(DEFAULT_NETWORK, default_network(options));
     table.add_chain(OTHER_NETWORKS, other_networks());
+    table.add_chain(ORDINARY, ordinary(options));
+    table.add_chain(VERIFIED, Chain::new([interlock::mark_seen()]));
     table.add_chain("guard", dispatch(options, network));
 }
 
@@ -110,6 +115,11 @@ pub(super) const fn pod_set(family: Family) -> &'static str {
         V4 => "pods_ip",
         V6 => "pods_ip6",
     }
+}
+
+/// Returns the name of the set of (pod interface, pod MAC, pod IP) triples in the default network.
+fn sender_set(family: Family) -> String {
+    format!("pod_senders{}", family.suffix())
 }
 
 /// Returns whether `table` has the anti-spoofing rules for a pod interface.
@@ -131,6 +141,8 @@ fn add_pod_sets(table: &mut Table, options: &AgentOptions, macs: &PodMacs) {
     table.add_set(POD_MACS, Set::new([Iifname, SourceMac]));
     for family in Family::ALL {
         table.add_set(pod_set(family), Set::new([Iifname, Saddr(family)]));
+        let senders = Set::new([Iifname, SourceMac, Saddr(family)]);
+        table.add_set(sender_set(family), senders);
     }
     for pod in &options.ports {
         if pod.network != 0 {
@@ -150,6 +162,10 @@ fn add_pod_sets(table: &mut Table, options: &AgentOptions, macs: &PodMacs) {
                 pod_set(Family::of(address)),
                 interface.and(address).element(),
             );
+            if let Some(&mac) = macs.get(&pod.interface) {
+                let sender = interface.and(mac).and(address).element();
+                table.insert(&sender_set(Family::of(address)), sender);
+            }
         }
     }
     for (name, &mac) in macs {
@@ -162,6 +178,8 @@ fn add_pod_sets(table: &mut Table, options: &AgentOptions, macs: &PodMacs) {
 /// Returns the base chain that sends each received packet to the chains that check it.
 fn dispatch(options: &AgentOptions, network: &NetworkOptions) -> Chain {
     let rules = [
+        Rule::new().is(L4Proto, Value::TCP).goto(ORDINARY),
+        (Rule::new().is_none_of(UdpDport, vxlan_ports(options))).goto(ORDINARY),
         validated_match(network).accept(),
         pmtu_antispoof::too_big(V4).jump(pmtu_antispoof::FROM_ANYWHERE),
         pmtu_antispoof::too_big(V6).jump(pmtu_antispoof::FROM_ANYWHERE),
@@ -174,6 +192,27 @@ fn dispatch(options: &AgentOptions, network: &NetworkOptions) -> Chain {
             .jump(TUNNELS),
     ];
     Chain::filter(Hook::Prerouting, priority::RAW - 10, rules)
+}
+
+fn vxlan_ports(options: &AgentOptions) -> BTreeSet<u16> {
+    options.networks.iter().map(|it| it.udp_port).collect()
+}
+
+/// Returns the chain for TCP, and for UDP other than VXLAN. One lookup accepts the packets that pass
+/// every check of [`default_network`]. The others go on to their interface's chain.
+fn ordinary(options: &AgentOptions) -> Chain {
+    let verified = |family, forbidden: &[IpNet]| {
+        (forbidden.iter())
+            .fold(Rule::new(), |rule, it| rule.is_not(Daddr(family), *it))
+            .in_set([Iifname, SourceMac, Saddr(family)], sender_set(family))
+            .goto(VERIFIED)
+    };
+    Chain::new([
+        (Rule::new().is(Iifname, Value::interface(&options.underlay.name))).accept(),
+        verified(V4, &FORBIDDEN_DESTINATIONS),
+        verified(V6, &[MULTICAST6]),
+        Rule::new().verdict_map(Iifname, POD_INTERFACES),
+    ])
 }
 
 /// Returns the chain that validates incoming VXLAN packets. The chain looks up each packet in sets
@@ -194,7 +233,8 @@ fn tunnels(network: &NetworkOptions, nodes: &NodeSets) -> Chain {
     Chain::new(rules)
 }
 
-/// Returns the chain that checks the packets from pods in the default network.
+/// Returns the chain that checks the packets from pods in the default network. A check that applies
+/// to TCP or UDP also belongs in [`ordinary`].
 fn default_network(options: &AgentOptions) -> Chain {
     let foreign_source = |family: Family| {
         Rule::new()
@@ -206,8 +246,11 @@ fn default_network(options: &AgentOptions) -> Chain {
         pmtu_antispoof::too_big(V4).jump(pmtu_antispoof::FROM_PODS),
         pmtu_antispoof::too_big(V6).jump(pmtu_antispoof::FROM_PODS),
     ];
-    let vxlan_ports: BTreeSet<u16> = options.networks.iter().map(|it| it.udp_port).collect();
-    rules.extend(vxlan_ports.into_iter().flat_map(drop_vxlan_to_nodes));
+    rules.extend(
+        vxlan_ports(options)
+            .into_iter()
+            .flat_map(drop_vxlan_to_nodes),
+    );
     rules.extend([
         drop_spoofed_mac(),
         Rule::new()
@@ -225,7 +268,7 @@ fn default_network(options: &AgentOptions) -> Chain {
 fn check_destination() -> [Rule; 3] {
     [
         Rule::new()
-            .is_any_of(Daddr(V4), [LOOPBACK, MULTICAST, BROADCAST])
+            .is_any_of(Daddr(V4), FORBIDDEN_DESTINATIONS)
             .counter()
             .drop(),
         Rule::new().is(Daddr(V6), MULTICAST6).jump(DISCOVERY),

@@ -1,8 +1,8 @@
 //! The nftables rules that keep one pod from filling the conntrack table.
 //!
-//! A full table evicts the entries that are not assured, and its garbage collector those of closed
-//! TCP connections. All other entries are *pinned*. A new flow is dropped only if the table is
-//! nearly full of pinned entries, and its pod holds more than its share of them.
+//! A full table evicts the entries that are not assured, and the agent those of closed TCP
+//! connections (`fallback/closed_connections.rs`). All other entries are *pinned*. A new flow is
+//! dropped only if the table is nearly full of pinned entries, and its pod is above its share.
 //!
 //! `ct count` cannot count those entries: newer kernels add no assured entry to its lists. The rules
 //! sample them by `ct id` instead, which a pod cannot predict. A sample is a set element that
@@ -12,9 +12,9 @@
 //!   then, a new flow costs one lookup in that empty set.
 //! - **The share.** A rarer sample occupies one of its pod's [`SLOTS`], which form groups. The pod is
 //!   above its share if no group is empty. That takes about a tenth of the table.
-//! - **Open flows.** Conntrack assures a UDP flow before a rule can see its entry, so a pod could pin
-//!   flows that it has opened earlier, or on the fast path. Once those fill [`OVERFLOW`], the pod's
-//!   datagrams are dropped before conntrack.
+//! - **Open flows.** Conntrack assures a flow before a rule can see its entry, so a pod could pin
+//!   earlier UDP flows, or complete handshakes that it has held back. Once those fill [`OVERFLOW`],
+//!   the pod's packets of that protocol are dropped before conntrack.
 //!
 //! The agent removes the samples of entries that are deleted (`fallback/quota_samples.rs`).
 
@@ -33,23 +33,26 @@ use crate::options::NetworkOptions;
 /// The chain that drops and counts the packets above the quota.
 pub(crate) const CHAIN: &str = "conntrack_quota";
 const ADMIT: &str = "quota_admit";
+const BLOCK: &str = "quota_block";
 const CHECK_SHARE: &str = "quota_check_share";
 const PROBE: &str = "quota_probe";
 const RECORD: &str = "quota_record";
 const RECORD_SLOT: &str = "quota_record_slot";
-const SET_TIMEOUT: &str = "quota_set_timeout";
 
 /// The set of the IDs of the sampled entries.
 pub(crate) const SAMPLES: &str = "quota_samples";
-/// The set of the IDs of the sampled UDP entries that found no room in [`SAMPLES`].
+/// The set of the IDs of the sampled entries that found no room in [`SAMPLES`].
 pub(crate) const OVERFLOW: &str = "quota_overflow";
+/// The set of a few IDs of closed connections. It overestimates them, because a reused port replaces
+/// its entry unseen.
+pub(crate) const CLOSED: &str = "quota_closed";
 /// The set of the IDs of the entries that occupy a slot.
 pub(crate) const SLOT_OWNERS: &str = "quota_slot_owners";
 /// The sets, one per family, of the occupied slots: a pod's IP and a [`slot`].
 pub(crate) const SLOTS: &str = "quota_slots";
 /// The sets, one per family, of the IPs that have lately lost a packet to the quota.
 pub(crate) const DENIED: &str = "quota_denied";
-/// The sets, one per family, of the IPs whose datagrams are dropped before conntrack.
+/// The sets, one per family, of the IPs and protocols whose packets are dropped before conntrack.
 pub(crate) const BLOCKED: &str = "quota_blocked";
 /// The set that has an element while the table is nearly full of pinned entries.
 pub(crate) const FULL: &str = "quota_full";
@@ -98,27 +101,46 @@ pub(crate) const fn slot(id: [u8; 4]) -> [u8; 4] {
     [id[0] % (GROUPS * GROUPS), 0, 0, 0]
 }
 
+/// The quota's rules for received packets, after conntrack. Each ends its base chain if it matches.
+pub(super) struct QuotaRules {
+    /// Records a sample of the assured entries.
+    pub(super) sample: Rule,
+    /// Admits or drops a new flow while the table is nearly full.
+    pub(super) admit: Rule,
+}
+
 /// Adds the quota for local and remote pods. Call this after [`notrack::fill`].
-pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets, table_size: u32) {
+pub(super) fn fill(
+    table: &mut Table,
+    network: &NetworkOptions,
+    nodes: &NodeSets,
+    table_size: u32,
+) -> QuotaRules {
     let [interval, slot_interval] = sampling_intervals(table_size);
     let families: Vec<_> = network.own_addresses().map(Family::of).collect();
     add_sets(table, &families, table_size / interval);
-    let (mut to_slots, mut deny) = (Vec::new(), Vec::new());
+    let closed = is_closed().then(&is_sampled(slot_interval));
+    let mut rare = vec![closed.then(&update_sample(CLOSED, seconds(120)))];
+    let (mut deny, mut block) = (Vec::new(), Vec::new());
     for own in network.own_addresses() {
         let family = Family::of(own);
         let from_pod = opened_by_pod(table, network, nodes, own);
-        to_slots.push((is_sampled(slot_interval).then(&from_pod)).jump(named(RECORD_SLOT, family)));
+        rare.push((is_sampled(slot_interval).then(&from_pod)).jump(named(RECORD_SLOT, family)));
         table.add_chain(named(RECORD_SLOT, family), record_slot(family));
         deny.push(Rule::new().update_set(named(DENIED, family), Saddr(family), None, seconds(30)));
-        let blocked = Rule::new()
-            .is(L4Proto, Value::UDP)
-            .in_set(Saddr(family), named(BLOCKED, family));
-        table.prepend_rule(notrack::RECEIVED, blocked.goto(CHAIN));
+        let blocked = Rule::new().in_set([Saddr(family), L4Proto], named(BLOCKED, family));
+        block.push(blocked.goto(CHAIN));
     }
+    table.add_chain(BLOCK, Chain::new(block));
+    let is_full = Rule::new().in_set(flag(), FULL);
+    table.prepend_rule(notrack::RECEIVED, is_full.jump(BLOCK));
     deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).counter().drop()));
     table.add_chain(CHAIN, Chain::new(deny));
-    table.add_chain(RECORD, record(to_slots, &families));
-    table.add_chain(SET_TIMEOUT, Chain::new(follow_timeout(update_sample)));
+    table.add_chain(RECORD, record(rare, &families));
+    for set in [SAMPLES, OVERFLOW] {
+        let rules = follow_timeout(|timeout| update_sample(set, timeout));
+        table.add_chain(timeout_chain(set), Chain::new(rules));
+    }
     table.add_chain(CHECK_SHARE, check_share(&families));
     table.add_chain(PROBE, probe());
     table.add_chain(ADMIT, admit(&families));
@@ -126,20 +148,13 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
     let assured = Rule::new().has_flag(CtStatus, Value::ASSURED);
     let sample = assured.then(&is_sampled(interval)).goto(RECORD);
     // Only a flow's first packet has an unconfirmed entry.
-    let first_packet = Rule::new()
+    let admit = Rule::new()
         .is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED)
         .in_set(flag(), FULL)
         .goto(ADMIT);
-    for (name, hook, rules) in [
-        (
-            "quota_in",
-            Hook::Prerouting,
-            vec![sample.clone(), first_packet],
-        ),
-        ("quota_out", Hook::Output, vec![sample]),
-    ] {
-        table.add_chain(name, Chain::filter(hook, priority::MANGLE + 1, rules));
-    }
+    let sent = Chain::filter(Hook::Output, priority::MANGLE + 1, [sample.clone()]);
+    table.add_chain("quota_out", sent);
+    QuotaRules { sample, admit }
 }
 
 /// Adds the dynamic sets. A table that is full of pinned entries would have `samples` samples.
@@ -149,6 +164,7 @@ fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
         (SAMPLES, limit),
         (OVERFLOW, overflow),
         (SLOT_OWNERS, samples),
+        (CLOSED, samples),
     ] {
         table.add_set(name, Set::new([Field::INDEX]).dynamic(size));
     }
@@ -157,13 +173,12 @@ fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
         table.add_set(name, Set::new([Mark]).dynamic(samples));
     }
     for &family in families {
-        let slots = Set::new([Saddr(family), Field::INDEX]);
-        table.add_set(named(SLOTS, family), slots.dynamic(samples));
-        for name in [DENIED, BLOCKED] {
-            table.add_set(
-                named(name, family),
-                Set::new([Saddr(family)]).dynamic(samples),
-            );
+        for (name, set) in [
+            (SLOTS, Set::new([Saddr(family), Field::INDEX])),
+            (DENIED, Set::new([Saddr(family)])),
+            (BLOCKED, Set::new([Saddr(family), L4Proto])),
+        ] {
+            table.add_set(named(name, family), set.dynamic(samples));
         }
     }
 }
@@ -193,19 +208,25 @@ fn opened_by_pod(
 
 /// Returns the chain for the packets of sampled entries. It starts with `rules`.
 fn record(mut rules: Vec<Rule>, families: &[Family]) -> Chain {
+    let release = |set: &str| (is_closed().in_set(CtId, set)).then(&update_sample(set, RELEASED));
+    let add = |set: &str| update_sample(set, LONGEST).goto(timeout_chain(set));
     rules.extend([
-        (is_closed().in_set(CtId, SAMPLES)).then(&update_sample(RELEASED)),
+        release(SAMPLES),
+        release(OVERFLOW),
         is_closed().accept(),
-        update_sample(LONGEST).goto(SET_TIMEOUT),
+        (Rule::new().in_set(CtId, OVERFLOW))
+            .then(&update_sample(SAMPLES, LONGEST))
+            .then(&update_sample(OVERFLOW, RELEASED)),
+        add(SAMPLES),
         Rule::new()
             .update_set(FULL, flag(), None, LONGEST)
             .update_set(PROBING, flag(), None, LONGEST),
-        Rule::new().is_not(L4Proto, Value::UDP).accept(),
-        (Rule::new().update_set(OVERFLOW, CtId, None, seconds(120))).accept(),
+        add(OVERFLOW),
         Rule::new().jump(CHECK_SHARE),
     ]);
     rules.extend(families.iter().map(|&it| {
-        Rule::new().update_set(named(BLOCKED, it), CtSaddr(Original, it), None, seconds(10))
+        let key = [CtSaddr(Original, it), L4Proto];
+        Rule::new().update_set(named(BLOCKED, it), key, None, seconds(10))
     }));
     Chain::new(rules)
 }
@@ -279,8 +300,13 @@ fn follow_timeout(update: impl Fn(Duration) -> Rule) -> [Rule; TIMEOUTS.len()] {
 }
 
 /// Adds or refreshes a sample, and matches if there was room.
-fn update_sample(timeout: Duration) -> Rule {
-    Rule::new().update_set(SAMPLES, CtId, None, timeout)
+fn update_sample(set: &str, timeout: Duration) -> Rule {
+    Rule::new().update_set(set, CtId, None, timeout)
+}
+
+/// Returns the name of the chain that sets the timeout of a sample in `set`.
+fn timeout_chain(set: &str) -> String {
+    format!("{set}_timeout")
 }
 
 fn is_sampled(interval: u32) -> Rule {

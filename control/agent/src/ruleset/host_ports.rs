@@ -55,12 +55,14 @@ pub(super) fn fill(table: &mut Table, options: &AgentOptions) {
         }
     }
     table.add_chain(LOOKUP, Chain::new(rules));
+    // The route lookup would slow down every new flow. The chains stay, as adding one takes a rewrite.
+    let is_used = options.ports.iter().any(|pod| !pod.host_ports.is_empty());
     for (name, hook) in [
         ("host_ports_in", Hook::Prerouting),
         ("host_ports_out", Hook::Output),
     ] {
         let to_host = Rule::new().is(DaddrType, Value::LOCAL).jump(LOOKUP);
-        table.add_chain(name, Chain::nat(hook, PRIORITY, [to_host]));
+        table.add_chain(name, Chain::nat(hook, PRIORITY, is_used.then_some(to_host)));
     }
 }
 

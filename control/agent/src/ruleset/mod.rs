@@ -17,6 +17,7 @@ pub(crate) mod node_sets;
 mod notrack;
 mod pmtu_antispoof;
 pub(crate) mod render;
+mod shared_hooks;
 mod source_grants;
 mod source_nat;
 mod unshaped;
@@ -27,7 +28,7 @@ use ipnet::IpNet;
 use viaduct_ir::DnsFallbacks;
 use viaduct_nftables::{Family, Table, Value, owner_comment};
 use viaduct_policy::ruleset::PolicyRuleset;
-use viaduct_services::ruleset::base_chains;
+use viaduct_services::ruleset::{base_chains, dsr};
 
 use self::antispoof::PodMacs;
 use self::node_sets::NodeSets;
@@ -93,6 +94,7 @@ pub(crate) fn build_table(
     let underlay = Value::interface(&options.underlay.name);
     let overlay: Vec<Value> = (devices.overlay.iter().copied().map(Value::interface)).collect();
     let has_services = cluster_rules.services.is_some();
+    let dsr = has_services && fallback.is_some_and(|it| it.dsr);
     let has_policies = cluster_rules.policies.is_some();
 
     let mut table = Table::new(owner_comment(fallback.map_or("", |it| &*it.node)));
@@ -115,7 +117,6 @@ pub(crate) fn build_table(
         );
     }
     if let Some(services) = cluster_rules.services {
-        let dsr = fallback.is_some_and(|it| it.dsr);
         table.merge(services);
         table.merge(&base_chains(cluster, dsr, devices.overlay_mtu));
     }
@@ -134,9 +135,9 @@ pub(crate) fn build_table(
     source_grants::fill(&mut table, options, &overlay, cluster_rules.policies);
     interlock::fill(&mut table, has_policies, has_services);
     notrack::fill(&mut table, network, has_policies);
-    if let Some(size) = cluster_rules.conntrack_size {
-        conntrack_quota::fill(&mut table, network, nodes, size);
-    }
+    let quota = (cluster_rules.conntrack_size)
+        .map(|size| conntrack_quota::fill(&mut table, network, nodes, size));
+    shared_hooks::fill(&mut table, quota, has_policies, has_services);
     let source_nat = SourceNat {
         network,
         pods: &options.ports,
@@ -154,6 +155,9 @@ pub(crate) fn build_table(
         underlay,
         has_services,
     );
+    if dsr {
+        table.prepend_rule(nat_tracking::REPLIES, dsr::clamp_replies());
+    }
     table
 }
 

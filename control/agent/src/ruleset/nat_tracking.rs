@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use viaduct_fib::{CONNTRACK_MARK, DNAT_MARK, NAT_REPLY_MARK, POD_DNAT_MARK, REVERSE_NAT_MARK};
 use viaduct_nftables::Field::{
-    CtDaddr, CtDirection, CtState, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
+    CtDaddr, CtDirection, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
 };
 use viaduct_nftables::{
     Chain, Direction, Element, Family, Hook, Rule, Set, Table, Value, priority,
@@ -19,10 +19,11 @@ const TRACKING_INTERFACES: &str = "followed";
 /// The transport protocols that the eBPF programs track.
 const PROTOCOLS: [Value; 3] = [Value::TCP, Value::UDP, Value::SCTP];
 const BOTH_DIRECTIONS: &str = "translated_both_ways";
-const REPLIES: &str = "translated_answers";
+/// The chain for the replies of DNATed connections.
+pub(super) const REPLIES: &str = "translated_answers";
 
-/// Adds the chains that mark DNATed connections, and the chain for the replies that the eBPF
-/// programs pass to the kernel. `interfaces` are those whose programs track NATed connections.
+/// Adds the chains that mark DNATed connections. `interfaces` are those whose programs track NATed
+/// connections.
 ///
 /// The chains also set the offload marks, unless other software has marked the packet. External
 /// clients' connections get them only if the agent implements Services.
@@ -53,7 +54,6 @@ pub(super) fn fill(
     );
     table.add_chain(BOTH_DIRECTIONS, mark_requests(network, has_services));
     table.add_chain(REPLIES, mark_replies(has_services.then_some(underlay)));
-    table.add_chain("unknown", invalid_replies());
 }
 
 /// Returns matches for the requests that IPVS has DNATed to a pod, in the family of the overlay
@@ -121,15 +121,13 @@ fn mark_replies(underlay: Option<Value>) -> Chain {
     )
 }
 
-/// Returns the base chain for replies from the eBPF programs that conntrack considers invalid.
+/// Returns the rules for invalid packets that the eBPF programs have marked for conntrack.
 ///
 /// An invalid reply belongs to a connection that conntrack has dropped, and its client would reject
 /// it. Other packets may belong to connections that conntrack never saw.
-fn invalid_replies() -> Chain {
-    let invalid = |mark: u32| Rule::new().is(Mark, mark).has_flag(CtState, Value::INVALID);
-    let rules = [
-        invalid(NAT_REPLY_MARK).counter().drop(),
-        invalid(CONNTRACK_MARK).notrack(),
-    ];
-    Chain::filter(Hook::Prerouting, priority::MANGLE, rules)
+pub(super) fn invalid_replies() -> [Rule; 2] {
+    [
+        Rule::new().is(Mark, NAT_REPLY_MARK).counter().drop(),
+        Rule::new().is(Mark, CONNTRACK_MARK).notrack(),
+    ]
 }

@@ -9,7 +9,7 @@
 use viaduct_fib::{
     CONNTRACK_MARK, FLOW_MARK, FLOW_MARK_MASK, KNOWN_BIT, NAT_REPLY_MARK, RELATED_MARK,
 };
-use viaduct_nftables::Field::{Daddr, DaddrType, Mark, Saddr, UdpDport};
+use viaduct_nftables::Field::{Daddr, DaddrType, Dport, Mark, Saddr, UdpDport};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
 use super::{antispoof, of_family};
@@ -18,12 +18,15 @@ use crate::options::NetworkOptions;
 /// The base chain that sees received packets before conntrack.
 pub(super) const RECEIVED: &str = "untracked";
 const BETWEEN_PODS: &str = "between_pods";
+const UNMARKED: &str = "unmarked";
 const FLOW_MARKS: &str = "flow_marks";
 
 /// Adds the chains that exempt VXLAN and pod-to-pod packets from conntrack.
 pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bool) {
     table.add_chain(BETWEEN_PODS, between_pods(has_policies));
     table.add_chain(FLOW_MARKS, flow_marks(network));
+    let unmarked = within_cluster(network).map(|it| it.goto(BETWEEN_PODS));
+    table.add_chain(UNMARKED, Chain::new(unmarked));
     table.add_chain(RECEIVED, received(network));
     let sent_vxlan = Rule::new().is(UdpDport, network.udp_port).notrack();
     table.add_chain(
@@ -38,6 +41,8 @@ fn received(network: &NetworkOptions) -> Chain {
     // Both marks, in one comparison.
     const { assert!(CONNTRACK_MARK == NAT_REPLY_MARK | 1 && NAT_REPLY_MARK & 1 == 0) };
     let mut rules = vec![
+        // A shortcut past the rules for marks and for VXLAN.
+        (Rule::new().is(Mark, 0_u32).is_not(Dport, network.udp_port)).goto(UNMARKED),
         antispoof::validated_match(network).notrack().accept(),
         Rule::new().is(Mark.masked(!1_u32), NAT_REPLY_MARK).accept(),
         (Rule::new().is(Mark.masked(FLOW_MARK_MASK), FLOW_MARK)).goto(FLOW_MARKS),

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use viaduct_nftables::Field::{
     CtStatus, Daddr, DaddrType, IcmpCode, IcmpType, Icmpv6Type, Iifkind, Iifname, IpFamily, Payload,
 };
-use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Family, Rule, Table, Value};
 
 use super::node_sets::node_set;
 
@@ -15,6 +15,8 @@ use super::node_sets::node_set;
 pub(super) const FROM_PODS: &str = "too_big";
 /// The chain for "packet too big" errors from any interface.
 pub(super) const FROM_ANYWHERE: &str = "too_big_arrived";
+/// The chain for forwarded packets that are related to a connection.
+pub(super) const AFTER_NAT: &str = "too_big_translated";
 /// The code of "fragmentation needed" among the ICMP "destination unreachable" errors.
 const FRAGMENTATION_NEEDED: u8 = 4;
 
@@ -33,7 +35,7 @@ pub(super) fn too_big(family: Family) -> Rule {
 pub(super) fn fill(table: &mut Table, cluster: &[IpNet], overlay: &[Value], underlay: Value) {
     table.add_chain(FROM_PODS, from_pods(cluster));
     table.add_chain(FROM_ANYWHERE, from_anywhere(overlay));
-    table.add_chain("too_big_translated", forwarded_after_nat(underlay));
+    table.add_chain(AFTER_NAT, forwarded_after_nat(underlay));
 }
 
 /// Returns the chain that drops errors that quote a destination outside `cluster`, since no pod
@@ -76,7 +78,7 @@ fn from_anywhere(overlay: &[Value]) -> Chain {
     ])
 }
 
-/// Returns the base chain that drops errors forwarded to another node after NAT has rewritten the
+/// Returns the chain that drops errors forwarded to another node after NAT has rewritten the
 /// quoted packet, which then names this node.
 fn forwarded_after_nat(underlay: Value) -> Chain {
     let rules = Family::ALL.map(|family| {
@@ -87,5 +89,5 @@ fn forwarded_after_nat(underlay: Value) -> Chain {
             .counter()
             .drop()
     });
-    Chain::filter(Hook::Forward, priority::FILTER, rules)
+    Chain::new(rules)
 }

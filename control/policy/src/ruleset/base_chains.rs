@@ -47,7 +47,6 @@ pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
         (FORWARDED, forwarded()),
         (TO_POD, to_pod()),
         (DELIVERED, delivered()),
-        ("policies_forward", forward_hook()),
         ("policies_input", input_hook()),
     ] {
         table.add_chain(name, chain);
@@ -119,10 +118,15 @@ fn delivered() -> Chain {
     Chain::new([Rule::new().jump(TO_HOST), is_new().jump(AUDIT)])
 }
 
-fn forward_hook() -> Chain {
+/// Returns the base chain for forwarded packets. It is empty unless a policy selects a local pod.
+pub(super) fn forward_hook(selects_pods: bool) -> Chain {
     let to_pod = goto_if_selected(Daddr, TO_POD).into_iter();
     let rules = to_pod.chain(goto_if_selected(Saddr, FORWARDED));
-    Chain::filter(Hook::Forward, priority::FORWARD_MARKS, rules)
+    Chain::filter(
+        Hook::Forward,
+        priority::FORWARD_MARKS,
+        rules.filter(|_| selects_pods),
+    )
 }
 
 fn input_hook() -> Chain {

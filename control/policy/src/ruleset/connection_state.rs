@@ -11,13 +11,15 @@ use viaduct_nftables::Field::{
     CtDport, CtMark, CtSport, CtState, CtStatus, Daddr, DaddrType, Dport, L4Proto, Saddr, Sport,
     TcpFlags,
 };
-use viaduct_nftables::{Chain, Direction, Expr, Family, Field, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Direction, Expr, Family, Field, Rule, Table, Value};
 
 use super::names::{ISOLATED, for_family};
 use super::offload::passed_tc;
 
 /// The chain that infers the client if necessary, and drops the packet if that is impossible.
 pub(super) const CHECK_STATE: &str = "policies_known";
+/// The name of the chain that must see the received packets that conntrack finds invalid.
+pub const UNTRACK_INVALID: &str = "policies_invalid";
 const UNTRACKED: &str = "policies_unknown";
 const MIDSTREAM: &str = "policies_middle";
 const EXTERNAL_MIDSTREAM: &str = "policies_outside";
@@ -39,7 +41,7 @@ pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
         (INFER_CLIENT, infer_client()),
         (MIDSTREAM, midstream(cluster)),
         (CHECK_STATE, check_state()),
-        ("policies_invalid", untrack_invalid(cluster)),
+        (UNTRACK_INVALID, untrack_invalid(cluster)),
     ] {
         table.add_chain(name, chain);
     }
@@ -52,15 +54,14 @@ fn untracked(cluster: &[IpNet]) -> Chain {
     Chain::new(evaluated.chain(either_end_is_isolated().map(|rule| rule.counter().drop())))
 }
 
-/// Returns the base chain that keeps other firewalls, such as kube-proxy's, from dropping the
+/// Returns the chain that keeps other firewalls, such as kube-proxy's, from dropping the
 /// segments that are evaluated without an entry as invalid.
 fn untrack_invalid(cluster: &[IpNet]) -> Chain {
     let rules = stateless_segments(cluster).map(|segment| {
         let invalid = Rule::new().has_flag(CtState, Value::INVALID).then(&segment);
         invalid.is_not(DaddrType, Value::LOCAL).notrack()
     });
-    // The agent's chain at `MANGLE` first drops the invalid replies that are marked for reverse NAT.
-    Chain::filter(Hook::Prerouting, priority::MANGLE + 1, rules)
+    Chain::new(rules)
 }
 
 /// Returns matches for the TCP segments that policies can evaluate without a conntrack entry.

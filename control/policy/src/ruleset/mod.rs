@@ -40,7 +40,8 @@ use viaduct_nftables::Field::{Daddr, Saddr};
 use viaduct_nftables::{Element, Family, Key, Set, Table};
 
 pub use self::base_chains::FROM_POD;
-use self::base_chains::base_chains;
+use self::base_chains::{base_chains, forward_hook};
+pub use self::connection_state::UNTRACK_INVALID;
 use self::domain_sets::DomainElements;
 use self::granted::FirstChains;
 pub use self::ipvs::FROM_POD_BEFORE_IPVS;
@@ -173,6 +174,8 @@ impl PolicyRules {
     /// to its chains. Drops the sets that no chain uses.
     fn update_local_pods(&mut self, policies: &Policies) {
         let mut table = selected_pod_sets(policies);
+        let selects_pods = policies.addresses().next().is_some();
+        table.add_chain("policies_forward", forward_hook(selects_pods));
         let mut first_chains = FirstChains::new();
         for chains in &mut self.chains {
             chains.update(policies, &mut self.sets, &mut table, &mut first_chains);

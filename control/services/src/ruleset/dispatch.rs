@@ -14,16 +14,19 @@ use super::sets::{ServiceSetKind, frontend_key, prefixes_of};
 pub(super) const REFUSE: &str = "refuse";
 /// The name of the [`lookup_chain`].
 const LOOKUP: &str = "services";
-/// The name of the [`no_backend_chain`].
-const NO_BACKEND: &str = "services_refuse";
-/// The hook priority of the `loadBalancerSourceRanges` filter, which must run before DNAT.
-const PRE_DNAT_PRIORITY: i32 = priority::DSTNAT - 1;
+/// The chain that refuses new connections to a frontend without backends.
+pub const NO_BACKEND: &str = "services_refuse";
+/// The chain that enforces `loadBalancerSourceRanges`.
+pub const SOURCE_FILTER: &str = "services_limits";
 
 /// Returns the chains that do not depend on Services. They use the sets and maps of a
 /// [`ServiceRuleset`](super::ServiceRuleset) that was compiled with the same value of `dsr`.
 ///
 /// The host and clients within the `cluster` prefixes count as internal. `tunnel_mtu` is the
 /// largest packet that fits the tunnels to other nodes.
+///
+/// The caller must send new and invalid packets to [`SOURCE_FILTER`] before DNAT, and to
+/// [`NO_BACKEND`] when they are forwarded.
 pub fn base_chains(cluster: &[IpNet], dsr: bool, tunnel_mtu: u32) -> Table {
     let mut table = Table::default();
     let mut prerouting = Vec::new();
@@ -33,17 +36,15 @@ pub fn base_chains(cluster: &[IpNet], dsr: bool, tunnel_mtu: u32) -> Table {
     }
     table.add_chain(REFUSE, refuse_chain());
     table.add_chain(LOOKUP, lookup_chain(cluster));
-    table.add_chain("services_limits", source_filter_chain());
+    table.add_chain(SOURCE_FILTER, source_filter_chain());
     table.add_chain("services_in", dnat_chain(Hook::Prerouting, prerouting));
     table.add_chain("services_out", dnat_chain(Hook::Output, Vec::new()));
     table.add_chain(NO_BACKEND, no_backend_chain());
-    for (name, hook) in [
-        ("services_refuse_in", Hook::Forward),
-        ("services_refuse_out", Hook::Output),
-    ] {
-        let rules = [accept_established(), Rule::new().jump(NO_BACKEND)];
-        table.add_chain(name, Chain::filter(hook, priority::FILTER, rules));
-    }
+    let sent = [accept_established(), Rule::new().jump(NO_BACKEND)];
+    table.add_chain(
+        "services_refuse_out",
+        Chain::filter(Hook::Output, priority::FILTER, sent),
+    );
     table
 }
 
@@ -89,11 +90,10 @@ fn frontend_verdict(map: ServiceSetKind, family: Family) -> Rule {
     Rule::new().verdict_map(frontend_key(family), map.name(family))
 }
 
-/// Builds the base chain that enforces `loadBalancerSourceRanges`.
+/// Builds the chain [`SOURCE_FILTER`].
 fn source_filter_chain() -> Chain {
     let filters = Family::ALL.map(|family| frontend_verdict(ServiceSetKind::SourceFilters, family));
-    let rules = [accept_established()].into_iter().chain(filters);
-    Chain::filter(Hook::Prerouting, PRE_DNAT_PRIORITY, rules)
+    Chain::new(filters)
 }
 
 /// Builds a base chain that runs `rules` and then DNATs Service traffic. It has the standard DNAT

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use viaduct_fib::DSR_MARK;
 use viaduct_ir::{Frontend, Protocol, Service};
 use viaduct_nftables::Field::{
-    self, CtDirection, CtStatus, Daddr, Dport, Iifname, IpFamily, L4Proto, Mark, Saddr, TcpFlags,
+    self, CtStatus, Daddr, Dport, Iifname, IpFamily, L4Proto, Mark, Saddr, TcpFlags,
 };
 use viaduct_nftables::{
     Chain, Element, Expr, Family, Hook, Key, Name, RefCountedSet, Rule, Set, Table, Value, Verdict,
@@ -31,6 +31,10 @@ const POST_DNAT_PRIORITY: i32 = priority::DSTNAT + 1;
 const LOOKUP: &str = "direct";
 /// The name of the [`antispoof_chain`].
 const ANTISPOOF: &str = "direct_arrived";
+/// The name of the chain of [`mss_clamp`] rules.
+const CLAMP: &str = "direct_sizes";
+/// The name of the [`forwarded_chain`].
+const FORWARDED: &str = "direct_forwarded";
 
 /// The nftables maps and chains that DNAT direct-server-return traffic to local backends.
 #[derive(Debug, Default)]
@@ -186,27 +190,44 @@ pub(super) fn add_base_chains(table: &mut Table, cluster: &[IpNet], tunnel_mtu: 
     table.add_chain("direct_end", post_dnat_chain());
     table.add_chain(ANTISPOOF, antispoof_chain(cluster));
     let mss_clamps = Family::ALL.map(|family| mss_clamp(family, cluster, tunnel_mtu));
-    let sizes = Chain::filter(Hook::Postrouting, priority::MANGLE, mss_clamps);
-    table.add_chain("direct_sizes", sizes);
+    table.add_chain(CLAMP, Chain::new(mss_clamps));
+    table.add_chain(FORWARDED, forwarded_chain());
 }
 
-/// Returns the rules that send DSR packets to the [`lookup_chain`]. A DSR packet can arrive just
-/// after its Service has lost its backends on this node. If such a packet is addressed to one of
-/// the Service's own IPs, it is load-balanced across the whole cluster instead.
+/// Returns the rule that clamps the MSS in SYN-ACKs. It must see the outgoing replies of DNATed
+/// connections, and no other packets.
+pub fn clamp_replies() -> Rule {
+    let syn_ack = Value::SYN | Value::ACK;
+    Rule::new()
+        .is(TcpFlags.masked(syn_ack), syn_ack)
+        .jump(CLAMP)
+}
+
+/// Returns the rules that send DSR packets to the [`lookup_chain`].
 pub(super) fn dispatch_rules() -> Vec<Rule> {
-    let forwarded = || Rule::new().is(Iifname, Value::interface_prefix(DEVICES[0]));
-    let mut rules = vec![
+    let devices = Value::interface_prefix(DEVICES[0]);
+    vec![
         Rule::new().is(Mark, DSR_MARK).jump(LOOKUP),
-        forwarded().jump(LOOKUP),
-    ];
-    rules.extend(Family::ALL.map(|family| {
+        Rule::new().is(Iifname, devices).jump(FORWARDED),
+    ]
+}
+
+/// Builds the chain that DNATs the packets from other nodes. One can arrive just after its Service
+/// has lost its backends on this node. If it is addressed to one of the Service's own IPs, it
+/// returns, and is load-balanced across the whole cluster instead.
+fn forwarded_chain() -> Chain {
+    let other_addresses = Family::ALL.map(|family| {
         let service_ips = ServiceSetKind::ExternalAddresses.name(family);
-        forwarded()
+        Rule::new()
             .is(IpFamily, family)
             .not_in_set(Daddr(family), service_ips)
             .accept()
-    }));
-    rules
+    });
+    Chain::new(
+        [Rule::new().jump(LOOKUP)]
+            .into_iter()
+            .chain(other_addresses),
+    )
 }
 
 /// Builds the chain that sends a packet to its frontend's load-balancing chain.
@@ -256,15 +277,7 @@ fn mss_clamp(family: Family, cluster: &[IpNet], tunnel_mtu: u32) -> Rule {
         Family::V6 => 60,
     };
     let mss = u16::try_from(tunnel_mtu.saturating_sub(ip_and_tcp_headers)).unwrap_or(u16::MAX);
-    let syn_ack = Value::SYN | Value::ACK;
-    let mut rule = Rule::new()
-        .is(TcpFlags.masked(syn_ack), syn_ack)
-        .is(IpFamily, family);
-    let internal = prefixes_of(family, cluster);
-    if !internal.is_empty() {
-        rule = rule.is_none_of(Daddr(family), internal);
-    }
-    rule.is(CtDirection, Value::REPLY)
-        .has_flag(CtStatus, Value::DNAT)
+    Rule::new()
+        .is_none_of(Daddr(family), prefixes_of(family, cluster))
         .clamp_mss(mss)
 }

@@ -29,7 +29,9 @@ pub use self::affinity::{client_hash, client_map_name};
 use self::backend_slots::{assign_slots, diff_lists};
 use self::counted_chains::RefCountedChains;
 use self::dispatch::REFUSE;
-pub use self::dispatch::{base_chains, dnat_matches, frontend_dnat_matches};
+pub use self::dispatch::{
+    NO_BACKEND, SOURCE_FILTER, base_chains, dnat_matches, frontend_dnat_matches,
+};
 use self::dsr::DsrRules;
 use self::lb_chains::LbChain;
 use self::sets::{ServiceSetKind, fill};
