@@ -20,8 +20,8 @@
 // mark, or if its client is external and the node has IPsec policies. With XDP on the underlay, so
 // do the replies from remote pods.
 //
-// While the kernel NATs an external client's TCP connection, the programs still add and remove its
-// VXLAN headers. Each segment therefore passes netfilter once, and not again as a tunnel packet.
+// While the kernel NATs a pod's flow or an external client's TCP connection, the programs still add
+// and remove its VXLAN headers. Each packet passes netfilter once, and not again as a tunnel packet.
 // The VXLAN device does that work on a host with IPsec policies, and for decrypted replies.
 #ifndef VIADUCT_NAT_OFFLOAD_H
 #define VIADUCT_NAT_OFFLOAD_H

@@ -66,9 +66,9 @@ static __always_inline int handle_egress(struct __sk_buff *skb, bool counts_pack
 	return TC_ACT_UNSPEC;
 }
 
-// Encapsulates a TCP segment in place of the kernel's VXLAN device, so that the outer packet skips
-// routing and netfilter. Returns TC_ACT_UNSPEC if the packet is unchanged.
-__noinline int encapsulate_for_kernel(struct __sk_buff *skb)
+// Encapsulates a DNATed packet in place of the kernel's VXLAN device, so that the outer packet
+// skips routing and netfilter. Returns TC_ACT_UNSPEC if the packet is unchanged.
+__noinline int encapsulate_for_kernel(struct __sk_buff *skb, __u32 is_from_pod)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
@@ -80,7 +80,8 @@ __noinline int encapsulate_for_kernel(struct __sk_buff *skb)
 	int ret;
 
 	if (!may_tunnel_for_kernel() || data + ETH_HLEN > end || !parse_packet(data, end, &pkt) ||
-	    pkt.protocol != IPPROTO_TCP || skb->len != ETH_HLEN + pkt.length)
+	    !(is_from_pod ? is_tcp_or_udp(&pkt) : pkt.protocol == IPPROTO_TCP) ||
+	    skb->len != ETH_HLEN + pkt.length)
 		return TC_ACT_UNSPEC;
 	hop_id = lookup_remote(DEFAULT_NETWORK, &pkt.daddr);
 	if (!hop_id || !lookup_egress(&pkt, *hop_id, measure_segments(&pkt, skb->gso_size), &egress))
@@ -118,12 +119,13 @@ __noinline int enters_by_kernel(struct __sk_buff *skb)
 SEC("classifier")
 int viaduct_tc_sent(struct __sk_buff *skb)
 {
-	bool is_external_request = skb->mark == dnat_mark && skb->ingress_ifindex;
+	bool is_from_pod = skb->mark == pod_dnat_mark;
+	bool is_request = (is_from_pod || skb->mark == dnat_mark) && skb->ingress_ifindex;
 	int ret = handle_egress(skb, counts_flows);
 
 	if (ret == TC_ACT_UNSPEC && enters_by_kernel(skb))
 		count_passed(skb);
-	return ret == TC_ACT_UNSPEC && is_external_request ? encapsulate_for_kernel(skb) : ret;
+	return ret == TC_ACT_UNSPEC && is_request ? encapsulate_for_kernel(skb, is_from_pod) : ret;
 }
 
 // Egress of the host-side veth of an isolated or audited pod that uses only the kernel fallback.

@@ -31,8 +31,8 @@ DEFINE_ARRAY(last_gro, FLOW_BUCKETS, __u64);
 #define OFFLOADED_REPLY (-3)
 // The packet is still encapsulated, and is a reply on a connection of nodeport.h.
 #define NODEPORT_REPLY (-10)
-// The packet is still encapsulated, and is for this node's own overlay address.
-#define FOR_THIS_NODE (-11)
+// The packet is still encapsulated, and only the inner packet needs the kernel.
+#define KERNEL_REPLY (-11)
 
 // Like `headers_len`, for a VXLAN packet including its outer headers.
 static __always_inline __u32 tunnel_headers_len(const void *data, const void *end)
@@ -143,7 +143,9 @@ static __always_inline int classify_nat_reply(struct __sk_buff *skb, const struc
 	if (scratch->flow.has_nat)
 		return OFFLOADED_REPLY;
 	skb->mark = known_sender_mark;
-	return decap->is_for_node ? FOR_THIS_NODE : TC_ACT_UNSPEC;
+	if (decap->is_for_node)
+		return scratch->pkt.protocol == IPPROTO_TCP ? KERNEL_REPLY : TC_ACT_UNSPEC;
+	return scratch->flow.action == FLOW_NAT_REPLY ? KERNEL_REPLY : TC_ACT_UNSPEC;
 }
 
 // Validates a VXLAN packet from another node, and delivers it if the fast path has a route for it.
@@ -203,7 +205,7 @@ static __always_inline int forward_nodeport_reply(struct __sk_buff *skb, enum fa
 	return nodeport_from_backend(skb, scratch, mode);
 }
 
-// Decapsulates a validated TCP segment, and passes it to the kernel at its VXLAN device. The outer
+// Decapsulates a validated reply, and passes it to the kernel at its VXLAN device. The outer
 // packet thereby skips routing and netfilter. Returns TC_ACT_UNSPEC if the packet is unchanged.
 __noinline int decapsulate_for_kernel(struct __sk_buff *skb)
 {
@@ -213,7 +215,7 @@ __noinline int decapsulate_for_kernel(struct __sk_buff *skb)
 
 	// A redirect clears the priority, which shows that a packet was decrypted. On older kernels it
 	// also checks the MTU.
-	if (!has_5_13 || !scratch || skb->priority || scratch->pkt.protocol != IPPROTO_TCP)
+	if (!has_5_13 || !scratch || skb->priority || !is_tcp_or_udp(&scratch->pkt))
 		return TC_ACT_UNSPEC;
 	over_ipv6 = scratch->pkt.is_ipv6;
 	ifindex = bpf_map_lookup_elem(&overlays, &over_ipv6);
@@ -327,7 +329,7 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		ret = fast_path_from_underlay(skb, mode);
 	if (has_nodeport && ret == NODEPORT_REPLY)
 		return forward_nodeport_reply(skb, mode);
-	if (ret == FOR_THIS_NODE) {
+	if (ret == KERNEL_REPLY) {
 		ret = may_tunnel_for_kernel() ? decapsulate_for_kernel(skb) : TC_ACT_UNSPEC;
 		if (ret != TC_ACT_UNSPEC) {
 			trace_report(HANDLER_KERNEL);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::common::{
     AgentSetup, Flow, Namespace, Node, PYTHON, Pod, SMALL, Server, TestAgent, TestAttachMode,
     Testbed, Transport, address_echo_server, expected_source, observed_source, script,
-    socket_address, vtep_mac,
+    socket_address, vtep_mac, wait_for,
 };
 
 struct DnatCluster {
@@ -314,6 +314,41 @@ fn service_connections_outlive_the_agent() {
     // New connections also keep the same source address across the restarts.
     for n in 0..600 {
         assert_eq!(again.recv().as_ref(), Ok(&own), "connection {n}");
+    }
+}
+
+/// The host's firewall sees a pod's DNATed packets, but not the VXLAN packets that contain them.
+#[test]
+fn dnated_flows_pass_netfilter_once() {
+    if TestAttachMode::from_env() != TestAttachMode::FastPath {
+        return;
+    }
+    let cluster = cluster(&AgentSetup::default());
+    let [service, ..] = install_services(&cluster);
+    let _servers = servers(&cluster);
+    let (host, web) = (&cluster.nodes[0].namespace, &cluster.pods[0]);
+    let counters = [
+        ("requests", "forward", "th dport 8080"),
+        ("replies", "forward", "th sport 8080"),
+        ("sent", "output", "udp dport 8472"),
+        ("received", "input", "udp dport 8472"),
+    ];
+    host.run("nft add table inet test");
+    for (name, hook, packets) in counters {
+        host.run(&format!(
+            "nft add counter inet test {name}; \
+             add chain inet test {name} {{ type filter hook {hook} priority 0; }}; \
+             add rule inet test {name} {packets} counter name {name}"
+        ));
+    }
+    for transport in [Transport::Tcp, Transport::Udp] {
+        wait_for("one pass", || {
+            host.run("nft reset counters table inet test");
+            let flow = (web.namespace).flow(transport, socket_address(&service, 80), 0);
+            assert_eq!(source(&mut flow.expect("a route"), 5), web.v4());
+            let list = |name| host.run(&format!("nft list counter inet test {name}"));
+            counters.map(|it| !list(it.0).contains("packets 0 ")) == [true, true, false, false]
+        });
     }
 }
 
