@@ -15,6 +15,7 @@ from agents import (
 )
 from bpf_time import BPF_CONNECTIONS, BPF_UDP
 from encrypted import EncryptedCluster, WireguardGoCluster
+from memif import MEMIF, OvsMemif, ViaductMemif
 from minimal import MinimalCluster
 from rigs import FRAMES, HTTP1, HTTP2, HTTP_LARGE, IDLE_ROUND_TRIP, RigWorkload
 from sustained import (
@@ -27,7 +28,14 @@ from sustained import (
     OpenFlowsCluster,
     SustainedWorkload,
 )
-from topology import KernelCluster, MasqueradingKernelCluster, System, VethPair
+from topology import (
+    FlannelCluster,
+    KernelCluster,
+    MasqueradingFlannelCluster,
+    MasqueradingKernelCluster,
+    System,
+    VethPair,
+)
 from workloads import (
     CLUSTER_IP_CONNECTIONS,
     CONNECTIONS,
@@ -64,6 +72,12 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "kernel": KernelCluster,
     "kernel-external": partial(KernelCluster, external=True),
     "kernel-outside": MasqueradingKernelCluster,
+    "flannel": FlannelCluster,
+    "flannel-outside": MasqueradingFlannelCluster,
+    "memif": ViaductMemif,
+    "memif-policy": partial(ViaductMemif, isolated=True),
+    "ovs-dpdk": OvsMemif,
+    "ovs-dpdk-veth": partial(OvsMemif, underlay="veth"),
     "veth": VethPair,
     "minimal": partial(MinimalCluster, tracking="NOTHING"),
     "minimal-map": partial(MinimalCluster, tracking="MAP"),
@@ -110,10 +124,12 @@ CASES = [
 ]
 SUSTAINED_CASES = [
     *(Case(SERVICE_QUERIES, it) for it in ("netfilter-udp", "policy", "viaduct", "kernel", "kube-proxy", "veth")),
+    Case(SERVICE_QUERIES, "flannel"),
     *(Case(DIRECT_QUERIES, it) for it in ("viaduct", "kernel", "policy", "kernel-outside", "viaduct-outside")),
+    Case(DIRECT_QUERIES, "flannel-outside"),
     *(Case(DIRECT_CHURN, it) for it in ("xsk", "kernel", "policy", "viaduct", "no-flows", "large", "native", "veth")),
-    *(Case(DIRECT_CHURN, it) for it in ("viaduct-outside", "kernel-outside")),
-    *(Case(SERVICE_CHURN, it) for it in ("viaduct", "kernel", "kube-proxy")),
+    *(Case(DIRECT_CHURN, it) for it in ("flannel-outside", "viaduct-outside", "kernel-outside")),
+    *(Case(SERVICE_CHURN, it) for it in ("viaduct", "kernel", "kube-proxy", "flannel")),
     *(Case(NODE_PORT_CHURN, it) for it in ("fast-external", "kernel-external", "viaduct-external")),
     *(Case(OPEN_FLOWS, it) for it in ("50k-flows", "500k-flows")),
 ]
@@ -146,7 +162,7 @@ class Row:
             "viaduct": Case(self.workload, self.comparison.system),
             "baseline": Case(self.workload, self.comparison.baseline),
         }
-        if not isinstance(self.workload, Workload) or self.workload in (BPF_CONNECTIONS, BPF_UDP):
+        if not isinstance(self.workload, Workload) or self.workload in (BPF_CONNECTIONS, BPF_UDP, *MEMIF.values()):
             return compared
         return compared | {"kernel": Case(self.workload, kernel), "veth": Case(direct, "veth")}
 
@@ -157,6 +173,9 @@ FAST_EXTERNAL = Comparison(KERNEL.title, "fast-external", "kernel-external")
 ISOLATED = Comparison(KERNEL.title, "policy", "kernel")
 OUTSIDE = Comparison(KERNEL.title, "viaduct-outside", "kernel-outside")
 KUBE_PROXY = Comparison(KERNEL.title, "kube-proxy", "kernel")
+FLANNEL = Comparison("Against the kernel with flannel's bridge and rules", "viaduct", "flannel")
+FLANNEL_OUTSIDE = Comparison(FLANNEL.title, "viaduct-outside", "flannel-outside")
+FLANNEL_KUBE_PROXY = Comparison(FLANNEL.title, "kube-proxy", "flannel")
 MANY_FLOWS = Comparison("500,000 open flows, against 50,000", "500k-flows", "50k-flows")
 POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
 RULES = Comparison("Under a policy of 1,000 rules, against none", "rules", "viaduct")
@@ -167,6 +186,9 @@ WORKERS_POLICY = Comparison("AF_XDP mode: under a policy, against none", "viaduc
 WORKERS_SERVICE = Comparison("AF_XDP mode: to a ClusterIP, against a pod IP", "viaduct-service", "viaduct-xsk")
 SOCKETS = Comparison('AF_XDP mode, against ebpf.pods = "xsk"', "xsk", "sockets")
 SOCKETS_FRAMES = Comparison(SOCKETS.title, "viaduct-xsk", "viaduct-sockets")
+DPDK = Comparison("memif, against Open vSwitch with DPDK; a memif port stands in for the NIC", "memif", "ovs-dpdk")
+DPDK_VETH = Comparison("memif, against Open vSwitch with DPDK; AF_XDP on a veth", "memif", "ovs-dpdk-veth")
+MEMIF_POLICY = Comparison("memif: under a policy, against none", "memif-policy", "memif")
 BARE = Comparison("AF_XDP mode, against a minimal AF_XDP forwarder", "viaduct-xsk", "bare")
 TCX = Comparison("One node, against a minimal tc program", "viaduct", "tcx")
 PROXIES = Comparison("Ingress, against the better of nginx and HAProxy", "viaduct", "best-proxy")
@@ -224,6 +246,11 @@ SUSTAINED_ROWS = [
     Row("isolated-connections", "Connections under a policy", DIRECT_CHURN, ISOLATED, 1.56),
     Row("outside-connections", "Connections to outside", DIRECT_CHURN, OUTSIDE, 0.95),
     Row("dnat-connections", "Connections, kube-proxy's DNAT", SERVICE_CHURN, KUBE_PROXY, 0.95),
+    Row("flannel-clusterip-queries", "UDP queries to a ClusterIP", SERVICE_QUERIES, FLANNEL, 1.3),
+    Row("flannel-outside-queries", "UDP queries to outside", DIRECT_QUERIES, FLANNEL_OUTSIDE, 0.95),
+    Row("flannel-dnat-queries", "UDP queries, kube-proxy's DNAT", SERVICE_QUERIES, FLANNEL_KUBE_PROXY, 0.95),
+    Row("flannel-outside-connections", "Connections to outside", DIRECT_CHURN, FLANNEL_OUTSIDE, 0.95),
+    Row("flannel-dnat-connections", "Connections, kube-proxy's DNAT", SERVICE_CHURN, FLANNEL_KUBE_PROXY, 0.95),
     Row("open-flows", "UDP, one packet each way", OPEN_FLOWS, MANY_FLOWS, 1 / 1.3),
 ]
 # Further sustained rows. They run only if --rows selects them.
@@ -256,6 +283,19 @@ DESIGN_ROWS += [
     Row("design-rules-connections", "New connections", CONNECTIONS, RULES),
     Row("design-rules-tcp", "TCP, one flow", TCP, RULES),
 ]
+# The rows of ./dev bench memif.
+MEMIF_ROWS = [
+    Row("memif-encap", "Encapsulation, 64 bytes", MEMIF["encap"], DPDK, 2.0),
+    Row("memif-decap", "Decapsulation, 64 bytes", MEMIF["decap"], DPDK, 2.0),
+    Row("memif-encap-1400", "Encapsulation, 1,400 bytes", MEMIF["encap-1400"], DPDK, 1.1),
+    Row("memif-decap-1400", "Decapsulation, 1,400 bytes", MEMIF["decap-1400"], DPDK, 1.1),
+    Row("memif-flows", "Encapsulation, 10,000 flows", MEMIF["flows"], DPDK, 2.0),
+    Row("memif-local", "Pod to pod on one node", MEMIF["local"], DPDK),
+    Row("memif-encap-veth", "Encapsulation, 64 bytes", MEMIF["encap-veth"], DPDK_VETH, 1.1),
+    Row("memif-decap-veth", "Decapsulation, 64 bytes", MEMIF["decap-veth"], DPDK_VETH, 1.1),
+    Row("memif-policy", "Encapsulation, 64 bytes", MEMIF["encap"], MEMIF_POLICY, 0.9),
+]
+CASES += dict.fromkeys(case for row in (MEMIF_ROWS[-1], *MEMIF_ROWS) for case in row.cases.values())
 # The rows of --baseline.
 BASELINE_ROWS = [
     Row("baseline-connections", "New connections, pod to pod", CONNECTIONS, BASELINE),

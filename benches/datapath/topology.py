@@ -185,3 +185,29 @@ class MasqueradingKernelCluster(KernelCluster):
         super().__init__(name)
         rule = f"ip saddr {CLUSTER_PREFIX} ip daddr != {CLUSTER_PREFIX} masquerade fully-random"
         run(self.nodes[0].name, "nft", f"add rule ip kube-proxy nat-postrouting {rule}")
+
+
+class FlannelCluster(KernelCluster):
+    """The kernel with the rest of flannel's setup: a bridge for the pods, br_netfilter and flannel's rules."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        rules = Path(__file__).with_name("flannel.nft").read_text()
+        for node in self.pods:
+            run(node.name, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=1")
+            ip(
+                node.name,
+                "address flush dev pod",
+                "link add cni0 up type bridge",
+                "link set pod master cni0",
+                "link set pod type bridge_slave hairpin on",
+                f"address add 10.244.{node.number}.1/24 dev cni0",
+            )
+            definitions = f"define cluster_prefix = {CLUSTER_PREFIX}\ndefine pod_prefix = {node.overlay_ip}/24\n"
+            run(node.name, "nft", "-f", "-", stdin=definitions + rules)
+
+
+class MasqueradingFlannelCluster(FlannelCluster):
+    """flannel's setup, and a server outside the cluster."""
+
+    server_ip, has_outside_server = OUTSIDE_IP, True
