@@ -2,7 +2,8 @@
 //!
 //! It sends either XDP live frames, which reach a veth's peer as frames from a NIC would, or
 //! through AF_XDP, which produces skbs as a pod would. An XDP or tc program on the receiving
-//! interface counts the packets, measures their latency and drops them.
+//! interface counts the packets, measures their latency and drops them. Either end can also be a
+//! memif client.
 //!
 //! Start at [`Pktgen`], which runs a [`PktgenConfig`] and returns a [`PktgenReport`]. [`search()`]
 //! finds the highest rate within a loss limit.
@@ -13,10 +14,12 @@
 mod layout;
 
 mod af_xdp;
+mod memif;
 mod namespace;
 mod programs;
 mod report;
 mod search;
+mod sender;
 mod sys;
 mod traffic;
 
@@ -24,13 +27,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
+use viaduct_router::memif::Client;
 
-use af_xdp::{SendCounters, XskSender};
+use af_xdp::XskSender;
+pub use memif::MemifConfig;
+use memif::{MemifReceiver, MemifSender, SharedArrivals};
 pub use namespace::PktgenNetns;
-use programs::PktgenPrograms;
+use programs::{Latencies, PktgenPrograms};
 pub use programs::{MAX_INTERFACES, supports_live_frames};
 pub use report::{LatencyStats, PktgenReport, TrafficCounts};
 pub use search::{SearchLimits, ThroughputResult, TrialResult, search};
+use sender::{PacketSource, SendCounters};
+use traffic::SendInterface;
 pub use traffic::{FrameSizes, MAX_FLOWS, MIN_FRAME_LEN, PktgenTunnel, TrafficSpec};
 
 /// Interval between progress reports.
@@ -50,6 +58,8 @@ pub enum SendEngine {
     Frames,
     /// An AF_XDP socket on the first queue of each interface.
     AfXdp,
+    /// A memif client, which sends with the addresses of the only interface.
+    Memif,
 }
 
 /// The hook at which received packets are counted.
@@ -60,6 +70,8 @@ pub enum ReceiveHook {
     /// The tc hook, which sees every packet. It requires tcx (Linux 6.6). Without tcx, the XDP hook
     /// is used instead.
     Tc,
+    /// A memif client in the first receiver's namespace, which the sending thread polls.
+    Memif,
 }
 
 /// The configuration of a generator: its traffic, and its sending and receiving interfaces.
@@ -80,17 +92,92 @@ pub struct PktgenConfig {
     /// The CPU to pin the sending thread to.
     pub cpu: Option<usize>,
     /// Whether the sender sleeps between packets instead of busy-waiting. One sleep lasts no longer
-    /// than one batch of packets takes at the requested rate. Only the AF_XDP engine can sleep.
+    /// than one batch of packets takes at the requested rate. The live-frame engine never sleeps.
     pub sleepy: bool,
+    /// The connections of [`SendEngine::Memif`] and [`ReceiveHook::Memif`].
+    pub memif: MemifConfig,
 }
 
-/// A packet generator whose eBPF programs are loaded, and which is ready to count packets on the
-/// receiving interfaces.
+/// A packet generator that is ready to send, and to count packets on the receiving interfaces.
 pub struct Pktgen {
     plan: PktgenConfig,
-    programs: PktgenPrograms,
-    sockets: Option<XskSender>,
+    /// `None` if only memif is in use.
+    programs: Option<PktgenPrograms>,
+    rings: Rings,
     sent: SendCounters,
+    arrived: SharedArrivals,
+}
+
+/// The AF_XDP and memif rings that the sending thread serves.
+#[derive(Default)]
+struct Rings {
+    sockets: Option<XskSender>,
+    sender: Option<MemifSender>,
+    receiver: Option<MemifReceiver>,
+    /// The sender uses the first connection, and the receiver the last.
+    clients: Vec<Client>,
+}
+
+impl Rings {
+    fn open(plan: &PktgenConfig, run: u32, origins: &[SendInterface]) -> anyhow::Result<Self> {
+        let (traffic, queues) = (&plan.traffic, plan.memif.queues);
+        let source = || PacketSource::new(run, traffic, origins);
+        let (mut rings, mut servers) = (Self::default(), Vec::new());
+        match plan.engine {
+            SendEngine::Frames => {}
+            SendEngine::AfXdp => {
+                rings.sockets = Some(plan.namespace.with(|| XskSender::bind(source(), origins))?);
+            }
+            SendEngine::Memif => {
+                ensure!(origins.len() == 1, "--engine memif takes one interface");
+                rings.sender = Some(MemifSender::new(source().with_queues(queues), traffic));
+                servers.push((&plan.namespace, &plan.memif.send_socket));
+            }
+        }
+        if let (ReceiveHook::Memif, Some((_, namespace))) = (plan.hook, plan.receivers.first()) {
+            ensure!(
+                plan.engine != SendEngine::Frames,
+                "--receive-hook memif needs --engine af-xdp or memif"
+            );
+            rings.receiver = Some(MemifReceiver::new(run, traffic, queues));
+            servers.push((namespace, &plan.memif.receive_socket));
+        }
+        servers.dedup();
+        for (namespace, socket) in servers {
+            rings
+                .clients
+                .push(memif::connect(namespace, socket, queues)?);
+        }
+        Ok(rings)
+    }
+
+    fn send(&mut self, due: usize, time: u64) -> (usize, usize) {
+        match (&mut self.sockets, &mut self.sender) {
+            (Some(sockets), _) => sockets.send_batch(due),
+            (_, Some(sender)) => sender.send_batch(&mut self.clients[0], due, time),
+            _ => (0, 0),
+        }
+    }
+
+    fn receive(&mut self, sample: bool, arrived: &SharedArrivals) {
+        if let (Some(receiver), Some(client)) = (&mut self.receiver, self.clients.last_mut()) {
+            receiver.poll(client, sample, arrived);
+        }
+    }
+
+    fn finish(&mut self) -> anyhow::Result<()> {
+        if let Some(sockets) = &mut self.sockets {
+            sockets.finish();
+        }
+        if let Some(sender) = &mut self.sender {
+            sender.finish();
+        }
+        ensure!(
+            self.clients.iter().all(Client::is_connected),
+            "the memif server disconnected during the run"
+        );
+        Ok(())
+    }
 }
 
 impl Pktgen {
@@ -108,7 +195,7 @@ impl Pktgen {
             "{count} interfaces to send on: must be 1 to {MAX_INTERFACES}"
         );
         sys::catch_signals().context("signals")?;
-        let run = std::process::id() ^ u32::try_from(af_xdp::now() >> 20 & 0xffff_ffff)?;
+        let run = std::process::id() ^ u32::try_from(sender::now() >> 20 & 0xffff_ffff)?;
         let origins = plan.namespace.with(|| {
             let origins = plan.interfaces.iter();
             origins
@@ -116,19 +203,24 @@ impl Pktgen {
                 .collect::<anyhow::Result<Vec<_>>>()
         })?;
         plan.traffic.check(&origins)?;
-        let mut programs = PktgenPrograms::load(run, &plan.traffic, &origins)?;
-        for (name, namespace) in &plan.receivers {
-            programs.attach(name, namespace, plan.hook)?;
+        let counts_in_ebpf = plan.hook != ReceiveHook::Memif && !plan.receivers.is_empty();
+        let mut programs = (counts_in_ebpf || plan.engine != SendEngine::Memif)
+            .then(|| PktgenPrograms::load(run, &plan.traffic, &origins))
+            .transpose()?;
+        if let Some(programs) = &mut programs {
+            for (name, namespace) in &plan.receivers {
+                programs.attach(name, namespace, plan.hook)?;
+            }
+            if plan.engine == SendEngine::Frames {
+                plan.namespace.with(|| programs.set_interfaces(&origins))?;
+            }
         }
-        let sockets = plan.namespace.with(|| match plan.engine {
-            SendEngine::Frames => programs.set_interfaces(&origins).map(|()| None),
-            SendEngine::AfXdp => XskSender::bind(run, &plan.traffic, &origins).map(Some),
-        })?;
         Ok(Self {
+            rings: Rings::open(&plan, run, &origins)?,
             plan,
             programs,
-            sockets,
             sent: SendCounters::default(),
+            arrived: SharedArrivals::default(),
         })
     }
 
@@ -137,7 +229,7 @@ impl Pktgen {
     /// SIGTERM ends the run early.
     ///
     /// # Errors
-    /// Fails if the kernel cannot send, or if the rate is zero.
+    /// Fails if the kernel cannot send, if a memif server disconnects, or if the rate is zero.
     pub fn run(
         &mut self,
         rate: Option<u64>,
@@ -151,15 +243,17 @@ impl Pktgen {
                 .context("the rate must be above 0")?)
             .max(1),
         };
-        self.programs.set_interval(interval)?;
+        if let Some(programs) = &mut self.programs {
+            programs.set_interval(interval)?;
+        }
         let before = self.snapshot()?;
-        let latencies = self.programs.latencies()?;
+        let latencies = self.latencies()?;
         let stop = AtomicBool::new(false);
         let (namespace, cpu) = (self.plan.namespace.clone(), self.plan.cpu);
-        let (programs, sent) = (&self.programs, &self.sent);
-        let sockets = self.sockets.as_mut();
+        let (programs, sent) = (self.programs.as_ref(), &self.sent);
+        let (rings, arrived) = (&mut self.rings, &self.arrived);
         let (engine, sleepy) = (self.plan.engine, self.plan.sleepy);
-        let counts = || snapshot(engine, programs, sent);
+        let counts = || snapshot(&self.plan, programs, sent, arrived);
         let ready = std::sync::OnceLock::new();
         std::thread::scope(|scope| {
             let sender = scope.spawn(|| -> anyhow::Result<()> {
@@ -168,11 +262,14 @@ impl Pktgen {
                     pin(cpu)?;
                 }
                 let _ = ready.set(sys::InterruptHandle::current());
-                match sockets {
-                    Some(sockets) => sockets.generate(interval, sleepy, &stop, sent),
-                    None => programs.generate()?,
+                if let (SendEngine::Frames, Some(programs)) = (engine, programs) {
+                    return programs.generate();
                 }
-                Ok(())
+                sender::pace(interval, sleepy, &stop, sent, |due, time| {
+                    rings.receive(rate.is_none(), arrived);
+                    rings.send(due, time)
+                });
+                rings.finish()
             });
             let running = || !sender.is_finished() && !sys::is_interrupted();
             // On a busy machine, a short run could be over before the sender first gets the CPU.
@@ -203,9 +300,9 @@ impl Pktgen {
                 .join()
                 .map_err(|_| anyhow!("the sender has panicked"))?
         })?;
-        let after = self.drain()?;
+        let after = self.drain(before.lost())?;
         let counted = after.since(&before, self.send_duration()?);
-        let later = self.programs.latencies()?;
+        let later = self.latencies()?;
         let latencies = later.iter().zip(&latencies).map(|(a, b)| a - b);
         Ok(PktgenReport::new(
             rate,
@@ -218,31 +315,47 @@ impl Pktgen {
 
     /// Returns the time between the first and last packets of the latest run.
     fn send_duration(&self) -> anyhow::Result<Duration> {
-        let [first, last] = match self.plan.engine {
-            SendEngine::Frames => {
-                let generator = self.programs.generator()?;
+        let [first, last] = match (self.plan.engine, &self.programs) {
+            (SendEngine::Frames, Some(programs)) => {
+                let generator = programs.generator()?;
                 [generator.first, generator.last]
             }
-            SendEngine::AfXdp => {
-                [&self.sent.first, &self.sent.last].map(|t| t.load(Ordering::Relaxed))
-            }
+            _ => [&self.sent.first, &self.sent.last].map(|t| t.load(Ordering::Relaxed)),
         };
         Ok(Duration::from_nanos(last.saturating_sub(first)))
     }
 
     fn snapshot(&self) -> anyhow::Result<TrafficCounts> {
-        snapshot(self.plan.engine, &self.programs, &self.sent)
+        snapshot(
+            &self.plan,
+            self.programs.as_ref(),
+            &self.sent,
+            &self.arrived,
+        )
+    }
+
+    fn latencies(&self) -> anyhow::Result<Latencies> {
+        match (&self.rings.receiver, &self.programs) {
+            (Some(receiver), _) => Ok(receiver.latencies.clone()),
+            (_, Some(programs)) => programs.latencies(),
+            _ => Ok(Latencies::new()),
+        }
     }
 
     /// Waits until packets stop arriving, and returns the final counters.
-    fn drain(&self) -> anyhow::Result<TrafficCounts> {
+    fn drain(&mut self, lost_earlier: u64) -> anyhow::Result<TrafficCounts> {
         let begin = Instant::now();
         let mut last = (begin, self.snapshot()?);
         while last.0.elapsed() < DRAIN_IDLE_TIME
             && begin.elapsed() < DRAIN_TIMEOUT
-            && last.1.lost() > 0
+            && last.1.lost() > lost_earlier
         {
-            std::thread::sleep(Duration::from_millis(10));
+            if self.rings.receiver.is_some() {
+                self.rings.receive(false, &self.arrived);
+                std::thread::yield_now();
+            } else {
+                std::thread::sleep(Duration::from_millis(10));
+            }
             let now = self.snapshot()?;
             if now.received != last.1.received {
                 last = (Instant::now(), now);
@@ -279,17 +392,21 @@ fn pin(cpu: usize) -> anyhow::Result<()> {
 }
 
 fn snapshot(
-    engine: SendEngine,
-    programs: &PktgenPrograms,
+    plan: &PktgenConfig,
+    programs: Option<&PktgenPrograms>,
     sent: &SendCounters,
+    arrived: &SharedArrivals,
 ) -> anyhow::Result<TrafficCounts> {
-    let arrivals = programs.arrivals()?;
-    let (packets, bytes) = match engine {
-        SendEngine::Frames => {
+    let arrivals = match programs {
+        Some(programs) if plan.hook != ReceiveHook::Memif => programs.arrivals()?,
+        _ => *arrived.lock(),
+    };
+    let (packets, bytes) = match (plan.engine, programs) {
+        (SendEngine::Frames, Some(programs)) => {
             let generator = programs.generator()?;
             (generator.sent, generator.bytes)
         }
-        SendEngine::AfXdp => (
+        _ => (
             sent.packets.load(Ordering::Relaxed),
             sent.bytes.load(Ordering::Relaxed),
         ),

@@ -16,7 +16,7 @@ use crate::traffic::SendInterface;
 const NETNS_DIR: &str = "/run/netns";
 
 /// A reference to a network namespace. The default is the process's own.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PktgenNetns(Option<PathBuf>);
 
 impl PktgenNetns {

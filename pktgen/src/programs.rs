@@ -20,7 +20,7 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/pk
 /// Maximum number of interfaces that one generator can send on.
 pub const MAX_INTERFACES: usize = 256;
 /// Number of latency histogram buckets. Must match `BUCKETS` in `pktgen.bpf.c`.
-const BUCKETS: u32 = 1184;
+pub(crate) const BUCKETS: u32 = 1184;
 const PATTERN: usize = 16;
 /// The number of frames that the kernel sends per batch in XDP live-frame mode.
 const BATCH: u32 = 64;
@@ -100,7 +100,7 @@ impl PktgenPrograms {
         let inner_len = u32::try_from(traffic.header_len())? - outer_len;
         let pattern = traffic.pattern();
         let length = u32::try_from(pattern.len())?;
-        let port = traffic.outer.as_ref().map_or(8472, |outer| outer.port);
+        let port = traffic.tunnel_port();
         let count = u32::try_from(origins.len() * MAX_LENGTHS)?;
         let ebpf = EbpfLoader::new()
             .override_global("outer_len", &outer_len, true)
@@ -181,6 +181,7 @@ impl PktgenPrograms {
         hook: ReceiveHook,
     ) -> anyhow::Result<()> {
         let link = match hook {
+            ReceiveHook::Memif => return Ok(()),
             ReceiveHook::Xdp => self.attach_xdp(name, namespace)?,
             // Without tcx, fall back to XDP, which misses packets delivered by `bpf_redirect_peer`.
             ReceiveHook::Tc => match self.attach_tc(name, namespace) {
@@ -307,6 +308,12 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
+/// Returns the latency bucket for `value`, like `bucket` in `pktgen.bpf.c`.
+pub(crate) fn bucket(value: u64) -> usize {
+    let shift = value.max(32).ilog2() - 5;
+    (32 * shift + (value >> shift & 63) as u32).min(BUCKETS - 1) as usize
+}
+
 /// Returns the midpoint of a latency bucket, in nanoseconds.
 pub(crate) fn bucket_midpoint(bucket: usize) -> u64 {
     let (bucket, shift) = match bucket as u64 {
@@ -319,13 +326,6 @@ pub(crate) fn bucket_midpoint(bucket: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Returns the latency histogram bucket for `value`, computed in the same way as in the eBPF
-    /// program.
-    fn bucket(value: u64) -> usize {
-        let shift = value.max(32).ilog2() - 5;
-        usize::try_from(32 * u64::from(shift) + (value >> shift)).unwrap()
-    }
 
     #[test]
     fn bucket_midpoint_is_close_to_its_values() {

@@ -22,7 +22,7 @@ const IMIX_MIDDLE: u16 = 594;
 const MIN_IPV6_FRAME_LEN: u16 = 82;
 const IP_LEN: usize = 20;
 const UDP_LEN: usize = 8;
-const UDP: u8 = 17;
+pub(crate) const UDP: u8 = 17;
 /// The length of the stamp that the generator writes into each payload. The stamp holds the run ID,
 /// the flow, a sequence number and the send time.
 pub(crate) const STAMP_LEN: usize = 20;
@@ -250,6 +250,11 @@ impl TrafficSpec {
         headers_len(self.destination) + self.inner_offset()
     }
 
+    /// Returns the UDP port by which receivers recognise VXLAN.
+    pub(crate) fn tunnel_port(&self) -> u16 {
+        self.outer.as_ref().map_or(8472, |outer| outer.port)
+    }
+
     /// Returns the offset of the inner frame, or 0 without encapsulation.
     pub(crate) fn inner_offset(&self) -> usize {
         let outer = self.outer.as_ref();
@@ -384,12 +389,12 @@ fn ipv4_header(source: Ipv4Addr, total: u16) -> [u8; IP_LEN] {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::collections::HashSet;
 
     use super::*;
 
-    fn traffic(flows: u32, destinations: u32) -> TrafficSpec {
+    pub(crate) fn traffic(flows: u32, destinations: u32) -> TrafficSpec {
         TrafficSpec {
             size: FrameSizes::Fixed(64),
             flows,
@@ -402,7 +407,7 @@ mod tests {
         }
     }
 
-    fn origin() -> SendInterface {
+    pub(crate) fn origin() -> SendInterface {
         SendInterface {
             name: "eth0".to_owned(),
             ifindex: 2,

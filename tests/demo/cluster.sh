@@ -127,13 +127,15 @@ END
 }
 
 pod_manifests() {
-    local pod
+    local pod annotations
     for pod in "${pods[@]}"; do
+        annotations=
+        [[ $pod != a-* ]] || annotations="viaduct/memif-ports: 'udp:6024'"
         cat <<END
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: $pod, namespace: demo, labels: {app: ${pod#*-}, pod: $pod}}
+metadata: {name: $pod, namespace: demo, labels: {app: ${pod#*-}, pod: $pod}, annotations: {$annotations}}
 spec: {nodeName: demo-${pod%-*}}
 status: {podIPs: [$(pod_ips "$pod" | sed "s/.*/{ip: '&'}/" | paste -sd,)]}
 END

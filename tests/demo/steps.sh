@@ -129,7 +129,23 @@ show_workers() {
         printf '   node %s workers: received %7d, transmitted %7d\n' \
             "$node" $((rx - old_rx)) $((tx - old_tx))
     done
-    summary+=("AF_XDP workers forwarded $rate packets/s ($build build)")
+    show_memif
+    summary+=("workers forwarded $rate packets/s by AF_XDP, and $memif_rate by memif ($build build)")
+}
+
+show_memif() {
+    local ports='[.interfaces[].memif | values]'
+    wait_for "two memif ports on node a" query a interfaces -e \
+        "$ports | map(select(.listening)) | length == 2"
+    spawn pktgen a-client "$viaduct" pktgen -o json --engine memif --duration 0.5 \
+        --interface eth0 --destination "$(pod_ip a-web)" \
+        --receive-netns "$name-a-web" --receive eth0 --receive-hook memif
+    wait_for_pktgen
+    (($(pktgen_result received) >= 1000)) || fail "memif delivered fewer than 1000 packets"
+    mostly "$(query a interfaces "$ports | map(.tx_packets - .tx_ordinary) | add")" \
+        "$(pktgen_result received)" "the memif rings of node a"
+    memif_rate=$(pktgen_result received_per_s)
+    say "then a-client -> a-web through shared memory (memif): $memif_rate packets/s delivered"
 }
 
 get() { # NAMESPACE CURL_ARGUMENTS...

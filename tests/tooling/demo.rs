@@ -12,12 +12,13 @@ use crate::common::{Testbed, ingress, plugin, prefix_of, run_ok, wait_for};
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
 /// Strings that the demo's output must contain, at least one for each step of the demo.
-const KEY_LINES: [&str; 14] = [
+const KEY_LINES: [&str; 15] = [
     "via 192.0.2.2 (demo-b), source: gossip",
     "120 of 120 pings answered",
     "packets/s delivered",
     "node b workers: received",
     "node c workers: received",
+    "through shared memory (memif)",
     "web.demo.svc.cluster.local -> 10.96.0.10",
     "http://192.0.2.1:30080",
     "LoadBalancer  http://192.0.2.",

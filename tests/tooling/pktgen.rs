@@ -5,7 +5,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use viaduct_pktgen::{Pktgen, PktgenConfig, PktgenNetns, ReceiveHook, SendEngine, TrafficSpec};
+use viaduct_pktgen::{
+    MemifConfig, Pktgen, PktgenConfig, PktgenNetns, ReceiveHook, SendEngine, TrafficSpec,
+};
 
 use crate::common::{Namespace, Testbed, captured, vtep_mac, wait_for};
 
@@ -194,6 +196,7 @@ fn the_shortest_run_sends_packets() {
         receivers: Vec::new(),
         hook: ReceiveHook::Xdp,
         engine: SendEngine::AfXdp,
+        memif: MemifConfig::default(),
         traffic: TrafficSpec {
             size: "64".parse().expect("a size"),
             flows: 1,

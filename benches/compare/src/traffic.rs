@@ -1,7 +1,7 @@
 //! Configures the packet generator for a test point and a testbed.
 
 use viaduct_encap::Vni;
-use viaduct_pktgen::{Pktgen, PktgenConfig, PktgenTunnel, ReceiveHook, TrafficSpec};
+use viaduct_pktgen::{MemifConfig, Pktgen, PktgenConfig, PktgenTunnel, ReceiveHook, TrafficSpec};
 
 use crate::plan::{TestPoint, TunnelDirection};
 use crate::testbed::{self, BenchTestbed, TestbedPod, UNDERLAY};
@@ -72,6 +72,7 @@ pub(crate) fn generator(
         },
         cpu: Some(cpu),
         sleepy,
+        memif: MemifConfig::default(),
     })
 }
 

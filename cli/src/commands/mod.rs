@@ -17,6 +17,7 @@ mod kubectl;
 mod manual;
 mod map;
 mod pktgen;
+mod pktgen_summary;
 mod policy_file;
 mod port_route;
 mod probe;

@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use serde::Serialize;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_netlink::Kernel;
 use viaduct_pktgen::{
-    FrameSizes, MAX_FLOWS, Pktgen, PktgenConfig, PktgenNetns, PktgenReport, PktgenTunnel,
-    ReceiveHook, SearchLimits, SendEngine, ThroughputResult, TrafficSpec, TrialResult, search,
+    FrameSizes, MAX_FLOWS, MemifConfig, Pktgen, PktgenConfig, PktgenNetns, PktgenReport,
+    PktgenTunnel, ReceiveHook, SearchLimits, SendEngine, TrafficSpec, TrialResult, search,
     supports_live_frames,
 };
 
+use super::pktgen_summary::{SearchReport, SearchSummary};
 use crate::output::json::FormatArgs;
 use crate::output::print::{write_stderr, write_stdout};
 
@@ -21,6 +21,8 @@ use crate::output::print::{write_stderr, write_stdout};
 const PDR_LOSS: f64 = 0.005;
 /// How long to wait for the next hop's ARP or NDP reply. Linux sends three requests, one a second.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(3);
+/// The default next hop on memif, where the agent accepts any unicast MAC.
+const MEMIF_GATEWAY: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
 
 /// Sends UDP over IPv4 or IPv6, only on the named interfaces.
 #[derive(clap::Args)]
@@ -47,6 +49,15 @@ pub(crate) struct PktgenArgs {
     /// Transmit method [default: frames if the kernel supports it, else af-xdp]
     #[arg(long, value_enum)]
     engine: Option<EngineName>,
+    /// memif socket to send on: a path, or @ and an abstract name
+    #[arg(long, default_value = "@viaduct/memif")]
+    send_socket: String,
+    /// memif socket to receive on
+    #[arg(long, default_value = "@viaduct/memif")]
+    receive_socket: String,
+    /// Number of memif queues
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=16))]
+    queues: u16,
     /// MAC address of the next hop [default: from the route to --tunnel or --destination]
     #[arg(long)]
     gateway: Option<MacAddr>,
@@ -76,6 +87,9 @@ pub(crate) struct PktgenArgs {
     /// Duration of the run in seconds; with `search`, the duration of each final trial
     #[arg(long, default_value_t = 10.0)]
     duration: f64,
+    /// Milliseconds to send before the measurement starts
+    #[arg(long, default_value_t = 0)]
+    warm_up_ms: u16,
     /// Number of times to repeat the search
     #[arg(long, default_value_t = 1)]
     repeats: u32,
@@ -110,6 +124,8 @@ enum HookName {
     Xdp,
     /// After XDP; sees all packets (needs Linux 6.6)
     Tc,
+    /// As the pod's memif client; its ports must include UDP 6024
+    Memif,
 }
 
 impl From<HookName> for ReceiveHook {
@@ -117,6 +133,7 @@ impl From<HookName> for ReceiveHook {
         match name {
             HookName::Tc => Self::Tc,
             HookName::Xdp => Self::Xdp,
+            HookName::Memif => Self::Memif,
         }
     }
 }
@@ -133,6 +150,8 @@ enum EngineName {
     Frames,
     /// AF_XDP: the veth peer receives an `sk_buff`, as from a pod
     AfXdp,
+    /// As the pod's memif client; needs no privileges
+    Memif,
 }
 
 impl PktgenArgs {
@@ -149,6 +168,9 @@ impl PktgenArgs {
     fn gateway(&self) -> anyhow::Result<MacAddr> {
         if let Some(gateway) = self.gateway {
             return Ok(gateway);
+        }
+        if matches!(self.engine, Some(EngineName::Memif)) {
+            return Ok(MEMIF_GATEWAY);
         }
         let [interface] = &self.interfaces[..] else {
             bail!("several interfaces need --gateway, because all their frames go to one MAC");
@@ -189,7 +211,10 @@ impl PktgenArgs {
             hook: self.receive_hook.into(),
             engine: match self.engine {
                 Some(EngineName::Frames) => SendEngine::Frames,
-                None if supports_live_frames() => SendEngine::Frames,
+                Some(EngineName::Memif) => SendEngine::Memif,
+                None if !matches!(self.receive_hook, HookName::Memif) && supports_live_frames() => {
+                    SendEngine::Frames
+                }
                 Some(EngineName::AfXdp) | None => SendEngine::AfXdp,
             },
             traffic: TrafficSpec {
@@ -204,6 +229,11 @@ impl PktgenArgs {
             },
             cpu: self.cpu,
             sleepy: false,
+            memif: MemifConfig {
+                send_socket: self.send_socket.clone(),
+                receive_socket: self.receive_socket.clone(),
+                queues: self.queues,
+            },
         })
     }
 
@@ -221,6 +251,10 @@ impl PktgenArgs {
         let plan = self.plan()?;
         let advice = total_loss_advice(&plan);
         let mut pktgen = Pktgen::new(plan)?;
+        if self.warm_up_ms > 0 {
+            let warm_up = Duration::from_millis(self.warm_up_ms.into());
+            run_once(&mut pktgen, self.rate, warm_up)?;
+        }
         let duration = Duration::from_secs_f64(self.duration);
         match self.what {
             PktgenMode::Run => {
@@ -308,6 +342,10 @@ async fn resolve_next_hop(interface: &str, destination: IpAddr) -> anyhow::Resul
 
 /// Lists what to check if none of the packets of `plan` arrive.
 fn total_loss_advice(plan: &PktgenConfig) -> String {
+    if plan.hook == ReceiveHook::Memif {
+        return "check that the receiver's memif ports include UDP 6024, or for replies the source \
+                ports, which start at 1024".to_owned();
+    }
     let mut advice = format!(
         "check that the next hop is {}, and that it forwards to {}",
         plan.traffic.gateway, plan.traffic.destination
@@ -374,83 +412,6 @@ fn run_once(
         let _ = write!(err, "\r{:80}\r", "");
     }
     outcome
-}
-
-/// The output of `viaduct pktgen search --json`.
-#[derive(Serialize)]
-struct SearchReport {
-    ndr: RateReport,
-    pdr: RateReport,
-}
-
-/// The JSON form of a [`SearchSummary`]. The median, minimum and maximum rates are in packets per
-/// second, and are `None` if no search found a rate.
-#[derive(Serialize)]
-struct RateReport {
-    #[serde(rename = "packets_per_s")]
-    median: Option<f64>,
-    #[serde(rename = "least")]
-    min: Option<f64>,
-    #[serde(rename = "most")]
-    max: Option<f64>,
-    repeats: usize,
-    without_result: usize,
-    generator_limited: bool,
-}
-
-/// The results of repeated rate searches, reported as a median and a range.
-struct SearchSummary {
-    /// The packet rates that the repeated throughput searches found, in ascending order. Searches
-    /// that found no rate are left out.
-    rates: Vec<f64>,
-    without_result: usize,
-    generator_limited: bool,
-}
-
-impl SearchSummary {
-    fn new(found: &[ThroughputResult]) -> Self {
-        let mut rates: Vec<_> = found.iter().filter_map(|f| f.rate).collect();
-        rates.sort_unstable_by(f64::total_cmp);
-        Self {
-            without_result: found.len() - rates.len(),
-            rates,
-            generator_limited: found.iter().any(|f| f.generator_limited),
-        }
-    }
-
-    fn median(&self) -> Option<f64> {
-        self.rates.get(self.rates.len() / 2).copied()
-    }
-
-    fn report(&self) -> RateReport {
-        RateReport {
-            median: self.median(),
-            min: self.rates.first().copied(),
-            max: self.rates.last().copied(),
-            repeats: self.rates.len() + self.without_result,
-            without_result: self.without_result,
-            generator_limited: self.generator_limited,
-        }
-    }
-}
-
-impl std::fmt::Display for SearchSummary {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match (self.median(), &self.rates[..]) {
-            (Some(median), [least, .., most]) => {
-                write!(f, "{median:.0} packets/s, {least:.0} to {most:.0}")?;
-            }
-            (Some(rate), _) => write!(f, "{rate:.0} packets/s")?,
-            (None, _) => write!(f, "none: packets were lost at every rate tried")?,
-        }
-        if self.generator_limited {
-            write!(f, ", limited by the send rate: the true rate may be higher")?;
-        }
-        if self.without_result > 0 && !self.rates.is_empty() {
-            write!(f, "; {} searches found no rate", self.without_result)?;
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
