@@ -81,6 +81,10 @@ run_bench() {
     -h | --help) python3 -B benches/datapath --help ;;
     "" | -*) script_bench benches/datapath "$@" ;;
     sustained) script_bench benches/datapath --sustained --output target/bench/sustained "${@:2}" ;;
+    memif)
+        install openvswitch-switch-dpdk dpdk-dev
+        script_bench benches/datapath --memif --rounds 5 --output target/bench/memif "${@:2}"
+        ;;
     released) bench_released "${@:2}" ;;
     compare) compare "${@:2}" ;;
     pipeline) cargo_bench bench viaduct-benches --bench pipeline --bench handoff ;;
@@ -115,6 +119,6 @@ run_bench() {
             target/bench/gossip.svg nodes "half, ms" "p99, ms" "all, ms" "idle bytes/s per node"
         echo "wrote target/bench/gossip.svg"
         ;;
-    *) die "unknown benchmark '$1'; choose from: sustained, released, compare, af-xdp, pipeline, ebpf, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, map, bgp, bandwidth, cni, cold" ;;
+    *) die "unknown benchmark '$1'; choose from: sustained, released, compare, af-xdp, memif, pipeline, ebpf, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, map, bgp, bandwidth, cni, cold" ;;
     esac
 }

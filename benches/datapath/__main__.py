@@ -23,6 +23,7 @@ from rows import (
     CASES,
     CHURN_ROWS,
     DESIGN_ROWS,
+    MEMIF_ROWS,
     ROWS,
     SUSTAINED_CASES,
     SUSTAINED_ROWS,
@@ -42,7 +43,7 @@ CASES_BY_NAME = {str(it): it for it in CASES + SUSTAINED_CASES}
 
 
 def parse_arguments() -> argparse.Namespace:
-    names = ", ".join(it.name for it in ALL_ROWS + BASELINE_ROWS)
+    names = ", ".join(it.name for it in ALL_ROWS + MEMIF_ROWS + BASELINE_ROWS)
     parser = argparse.ArgumentParser(
         prog="./dev bench",
         description=__doc__,
@@ -50,9 +51,10 @@ def parse_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--sustained", action="store_true", help="measure the rows about new and open flows: ./dev bench sustained")
+    add("--memif", action="store_true", help="measure the memif rows: ./dev bench memif, which has 5 rounds")
     add("--rounds", type=int, help="the number of interleaved rounds (default: 9, and 1 for sustained rows)")
     add("--seconds", type=float, help="the length of one measurement (default: 1, and 60 for sustained rows)")
-    add("--only", choices=("viaduct", "baseline"), help="with --sustained: run only this side of each row")
+    add("--only", choices=("viaduct", "baseline"), help="with --sustained or --memif: run only this side of each row")
     add("--ports", type=int, choices=(8, 32, 256), default=len(CHURN_PORTS), help="destination ports of sustained rows")
     add("--rows", default="", metavar="REGEX", help="measure only the rows whose names match")
     add("--baseline", type=Path, metavar="DIRECTORY", help="compare with another build's binaries instead")
@@ -62,6 +64,8 @@ def parse_arguments() -> argparse.Namespace:
     options = parser.parse_args()
     if options.baseline:
         rows = BASELINE_ROWS
+    elif options.memif:
+        rows = MEMIF_ROWS
     elif options.rows:
         rows = ALL_ROWS
     else:
@@ -78,8 +82,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"--baseline: {options.baseline} must contain viaduct and viaduct-cni")
     if any(it is not None and not it > 0 for it in (options.rounds, options.seconds)) or (options.seconds or 0) > 3600:
         parser.error("--rounds must be at least 1, and --seconds above 0 and at most 3600")
-    if options.only and not options.sustained:
-        parser.error("--only needs --sustained")
+    if options.only and not (options.sustained or options.memif):
+        parser.error("--only needs --sustained or --memif")
     if options.during and not options.hold:
         parser.error("--during needs --hold")
     if options.hold and "/baseline" in options.hold and not options.baseline:
@@ -212,6 +216,10 @@ def benchmark(options: argparse.Namespace) -> None:
         SYSTEMS.update(baseline_systems(options.baseline.resolve()))
     if options.hold:
         hold(CASES_BY_NAME[options.hold], options.seconds, options.ports, options.during)
+    elif options.only and options.memif:
+        cases = list(dict.fromkeys(it.cases[options.only] for it in options.rows))
+        for case, rates in run_rounds(cases, options.rounds or 1, options.seconds or 1)[0].items():
+            print(f"{case}: {'; '.join(map(format_rate, rates))} {case.workload.unit}")
     elif options.only:
         run_turns([it.cases[options.only] for it in options.rows], options)
     else:

@@ -8,6 +8,7 @@ from topology import CHURN_IP, CHURN_PORTS, CLUSTER_IP, IPERF_PORT, NODE_PORT, P
 NAMESPACE = "default"
 # Each port is denied by one of the two policies, and allowed by the other.
 EGRESS_DENIED_PORT, INGRESS_DENIED_PORT = 9001, 9002
+MEMIF_SETTINGS = f'memif.enabled = true\nmemif.namespaces = ["{NAMESPACE}"]'
 
 
 def resource(kind: str, name: str, spec: Json, api_version: str = "v1") -> Json:
@@ -26,6 +27,12 @@ def pod(name: str, host: Node, app: str, address: str | None) -> Json:
     item = resource("Pod", name, {"nodeName": host.name})
     item["metadata"]["labels"] = {"app": app}
     return item | {"status": {"podIPs": [{"ip": address}] if address else []}}
+
+
+def memif_pod(name: str, host: Node, app: str, address: str | None, ports: str) -> Json:
+    item = pod(name, host, app, address)
+    item["metadata"]["annotations"] = {"viaduct/memif-ports": ports}
+    return item
 
 
 def services() -> list[Json]:
