@@ -43,7 +43,8 @@ run_tests() {
         ;;
     churn | conformance | kubectl | migration | nodes | policy-suites | upgrade)
         setup "${cluster_packages[@]}"
-        [[ " $* " != *" --af-xdp "* ]] || tool helm
+        [[ " $* " != *" --"@(af-xdp|memif)" "* ]] || tool helm
+        [[ " $* " != *" --memif "* ]] || install dpdk-dev
         exec python3 tests/cluster "test-$1" "${@:2}"
         ;;
     kind | k3s)
@@ -67,6 +68,11 @@ run_tests() {
         [ -n "${VIADUCT_BINARIES:-}" ] || debug
         kubelet=$(program RUNNING kubelet)
         exec tests/vm/cgroup_v2.sh "${VIADUCT_BINARIES:-target/debug}" "$kubelet"
+        ;;
+    dpdk)
+        install dpdk-dev
+        [ -n "${VIADUCT_BINARIES:-}" ] || debug
+        VIADUCT_BINARIES=${VIADUCT_BINARIES:-target/debug} exec python3 -B tests/dpdk.py
         ;;
     package) exec tests/runner.py --ignored package installed::debian_package_runs_two_nodes ;;
     cargo-install) exec tests/runner.py --ignored installed::cargo_install_runs_two_nodes ;;

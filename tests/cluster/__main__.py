@@ -18,6 +18,7 @@ import everywhere
 import flannel
 import helm
 import joining
+import memif_pod
 import migration
 import policy_suites
 import scale
@@ -65,7 +66,8 @@ def arguments():
     )
     many = commands.add_parser("test-churn", help="what ./dev test churn does")
     many.add_argument("--times", type=int, default=10, help="how often a node is filled with pods (%(default)s)")
-    parser.set_defaults(install="kustomize", all_features=False, af_xdp=False)
+    parser.set_defaults(install="kustomize", all_features=False, af_xdp=False, memif=False)
+    whole.add_argument("--memif", action="store_true", help="install Viaduct by Helm with memif, and run testpmd as a pod")
     for command in (start, whole):
         command.add_argument("--af-xdp", action="store_true", help="install Viaduct by Helm, with afXdp.enabled")
     for command, install in ((start, "kustomize"), (short, "helm")):
@@ -133,6 +135,8 @@ def up(cluster, said):
         if said.network != "viaduct":
             raise Failure("--af-xdp needs --network viaduct")
         said.install = "helm"
+    if said.memif:
+        said.install, cluster.memif_namespaces = "helm", [memif_pod.NAMESPACE]
     cluster.all_features, cluster.af_xdp = said.all_features, said.af_xdp
     network = helm if (said.network, said.install) == ("viaduct", "helm") else NETWORKS[said.network]
     try:
@@ -272,6 +276,9 @@ def main():
             return bench_scale(cluster, said)
         case "bench-services":
             services.measure(said.name, said.nodes, said.many, said.rounds)
+        case "test-conformance" if said.memif:
+            upstream = af_xdp.check_suites if said.af_xdp else lambda it: e2e.run(it, "conformance")
+            return test_viaduct(cluster, said, lambda it: memif_pod.check_testpmd(it) + upstream(it))
         case "test-conformance" if said.af_xdp:
             return test_viaduct(cluster, said, af_xdp.check_suites)
         case "test-conformance":

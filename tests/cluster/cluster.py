@@ -31,6 +31,7 @@ class Cluster:
         self.gossip = False
         self.all_features = False
         self.af_xdp = False
+        self.memif_namespaces = []
         self.images = None
 
     def up(self, nodes, network, proxy, dns="coredns", gossip=False, settings=()):

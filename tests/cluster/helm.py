@@ -48,6 +48,8 @@ def values(cluster):
     chosen |= {name: {"enabled": True} for name, enabled in switches.items() if enabled}
     if cluster.proxy == "viaduct":
         chosen["loadBalancer"] = {"enabled": True, "pools": viaduct.pools()}
+    if cluster.memif_namespaces:
+        chosen["memif"] = {"enabled": True, "namespaces": cluster.memif_namespaces}
     for setting in cluster.settings:
         try:
             ((table, keys),) = tomllib.loads(setting).items()
