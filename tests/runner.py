@@ -68,6 +68,7 @@ SLOW_TESTS = (
     "policies::policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
     "services::service_limits::clients_without_a_free_source_port_are_counted",
     "services::conntrack_quota::full_table_",
+    "datapath::flow_table::capacity::evicted_queries",
     "services::service_rules::a_flood_of_clients_does_no_harm_to_other_services",
     "af_xdp::umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
     # It waits for a timeout.
@@ -100,6 +101,7 @@ SLOW_TESTS = (
     "diagnostics::kubectl::commands_query_agents_and_merge_replies",
     "services::nat_offload::long_lived_connections_are_offloaded",
     "datapath::conntrack_parity::exchanges_complete_with",
+    "datapath::memif::forwarding::in_af_xdp_mode",
     "datapath::qos::dscp_over_ipv6",
     "gossip::route_hijacking::trusted_node_cannot_take_over_older_claims",
 )
@@ -146,6 +148,7 @@ KERNEL_FEATURES = {
     ("encryption", "6.6"): (
         "compat::a_manifest_node",
         "compat::pinned_maps",
+        "datapath::memif::protections::encryption",
         "encryption::",
         "golden::json_fields",
         "matrix::only_the_listed_pairs",
@@ -167,6 +170,7 @@ KERNEL_FEATURES = {
         "services::mechanisms::explain_names_the_mechanism_that_serves_a_pod",
         "services::udp_flows::",
         "datapath::flow_table::capacity::a_reused_port",
+        "datapath::flow_table::capacity::evicted_queries",
     ),
     ("multi-buffer AF_XDP", "6.6"): (
         "datapath::jumbo::a_worker",
@@ -184,6 +188,7 @@ BENCHMARKS = [
     "--rows ^(?!large|.*cap-) --rounds 1 --seconds 0.2",
     "--baseline target/debug --rounds 1 --seconds 0.2",
     "compare --short --systems kernel --cases encap --repeats 1 --rounds 1 --seconds 0.1",
+    "memif --rounds 1 --seconds 0.1",
     "counts ingress --amount 10",
     "counts encryption --amount 10",
     "ingress --load http1 --rounds 1 --seconds 1",

@@ -1,13 +1,16 @@
 //! Tests of AF_XDP's zero-copy mode, on the emulated NICs of `./dev test zero-copy`.
 
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::Value;
 use viaduct_api::status::WorkerState;
+use viaduct_router::memif::ClientOptions;
 
 use super::rig::{PORT, await_workers, bind, by_workers, connect_udp, setup, udp_round_trip};
 use crate::common::{
-    AgentSetup, Node, NodePair, TestAgent, TestAttachMode, TopologyBuilder, run_ok, wait_for,
+    AgentSetup, MEMIF_CONFIG, Node, NodePair, TestAgent, TestAttachMode, TopologyBuilder,
+    Transport, run_ok, socket_address, wait_for,
 };
 
 /// A pair of connected NICs. Must match `tests/vm/run.sh`.
@@ -194,5 +197,50 @@ fn the_switch_selects_zero_copy_and_keeps_policies() {
     for address in [far.v4(), far.v6()] {
         let client = connect_udp(web, (&address, PORT));
         await_workers("UDP", &cluster.agents, || udp_round_trip(&client, &server));
+    }
+}
+
+#[test]
+#[ignore = "needs emulated NICs: ./dev test zero-copy"]
+fn memif_exchanges_packets_with_a_zero_copy_nic() {
+    let setup = AgentSetup {
+        more: MEMIF_CONFIG,
+        ..setup()
+    };
+    let mut pair = NodePair::with_queues(&setup, 1, 1, |node| {
+        install(Nic::Igb, node);
+        node.namespace.run("ethtool -K eth0 tx off");
+    });
+    let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
+    let keys = format!(
+        "[[pods]]\nmemif_ports = 'tcp:{PORT},udp:{PORT}'\nnetns = '/run/netns/{}'",
+        web.namespace.name
+    );
+    agent.reload(|text| text.replace("[[pods]]", &keys));
+    await_mode(agent, true);
+    let mut app = pair.bed.memif_app(web);
+    app.connect(&ClientOptions::default());
+    let _server = far.namespace.serve("far", &[PORT]);
+    let on_nic = || {
+        let counters = agent.port("underlay").workers;
+        [counters.tx_packets, counters.rx_packets]
+    };
+    for address in [far.v4(), far.v6()] {
+        web.namespace.await_ping(&address);
+        for transport in [Transport::Udp, Transport::Tcp] {
+            let to = socket_address(&address, PORT);
+            let mut flow = app.namespace.flow(transport, to, PORT).unwrap();
+            wait_for(&format!("leases for {transport:?} to {to}"), || {
+                let before = on_nic();
+                let [leased, ordinary] = agent.count_memif(web, || {
+                    for length in [128, 1300].repeat(10) {
+                        flow.exchange([length; 2], Duration::from_secs(30)).unwrap();
+                    }
+                });
+                let after = on_nic();
+                println!("{leased:?} leased, {ordinary:?} ordinary; NIC: {before:?}, {after:?}");
+                (0..2).all(|it| leased[it] >= 18 && after[it] >= before[it] + 18)
+            });
+        }
     }
 }

@@ -11,6 +11,7 @@ mod flow_table;
 mod jumbo;
 mod kernel_fallback;
 mod maps;
+mod memif;
 mod nested_tunnels;
 mod networks;
 mod offloads;

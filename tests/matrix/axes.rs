@@ -49,6 +49,7 @@ axes! {
         None "no-event", Restart "restart", Kill "kill", BackendReplaced "backend-replaced"
     }
     7 arrival: Arrival { StaticRoutes "static-routes", Bgp "bgp" }
+    8 interface: Interface { Veth "veth", Memif "memif" }
 }
 
 /// The pairs of values that `viaduct check` rejects.

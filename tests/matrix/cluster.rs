@@ -5,15 +5,16 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use super::axes::{Attachment, Combination, Host, PodKind, Policy, Services, Tunnel};
+use super::axes::{Attachment, Combination, Host, Interface, PodKind, Policy, Services, Tunnel};
 use super::model::{
-    CLOSED_PORT, Client, Family, HIGH_PORT, HOST_PORT, Nic, OPEN_PORT, OUTSIDE, PODS, SERVICE_PORT,
-    SPECIAL_PODS, Service, node_of, pod_index,
+    CLOSED_PORT, Client, Family, HIGH_PORT, HOST_PORT, MEMIF_PODS, Nic, OPEN_PORT, OUTSIDE, PODS,
+    SERVICE_PORT, SPECIAL_PODS, Service, node_of, pod_index,
 };
 use super::{arrival, kube_proxy};
 use crate::bgp::routers::Router;
 use crate::common::{
-    AgentSetup, Namespace, Server, TestAttachMode, Testbed, Topology, TopologyBuilder, wait_for,
+    AgentSetup, MEMIF_CONFIG, MemifApp, Namespace, Server, TestAttachMode, Testbed, Topology,
+    TopologyBuilder, wait_for,
 };
 
 /// The bandwidth limit in each direction, in bits per second.
@@ -185,12 +186,17 @@ fn write_pods(bed: &Testbed, combination: Combination) {
         if combination.pod() == PodKind::HostPort && SPECIAL_PODS.contains(&name) {
             declared = host_ports(str::to_owned);
         }
-        let object = json!({
+        let mut object = json!({
             "apiVersion": "v1", "kind": "Pod",
             "metadata": { "name": format!("veth-{name}"), "namespace": "shop", "labels": { "app": name } },
             "spec": { "nodeName": bed.node_name(n), "containers": [{ "ports": declared }] },
             "status": { "podIPs": Family::BOTH.map(|it| json!({ "ip": it.pod(name) })) },
         });
+        if combination.interface() == Interface::Memif && MEMIF_PODS.contains(&name) {
+            // The ports of the servers, and `SOURCE_PORTS`.
+            let ports = format!("tcp:{OPEN_PORT}-{HIGH_PORT},udp:{OPEN_PORT}-{HIGH_PORT}");
+            object["metadata"]["annotations"] = json!({ "viaduct/memif-ports": ports });
+        }
         format!("---\n{object}\n")
     });
     bed.manifest("pods.yaml", &objects.concat());
@@ -238,6 +244,7 @@ pub(super) struct Cluster {
     /// Whether the pod `new` has replaced `old` as a backend.
     pub(super) is_replaced: bool,
     pub(super) has_policy: bool,
+    pub(super) memif_apps: Vec<(MemifApp, Server)>,
     _servers: Vec<Server>,
     _router: Option<Router>,
     pub(super) topology: Topology<6>,
@@ -255,6 +262,9 @@ impl Cluster {
             more += "\ncilium_policies = true";
         }
         let router = arrival::prepare(&hosts, combination, &mut more);
+        if combination.interface() == Interface::Memif {
+            more = more + "\n" + MEMIF_CONFIG;
+        }
         let setup = AgentSetup {
             more: &more,
             program: Some(&program),
@@ -279,6 +289,7 @@ impl Cluster {
             pod_mtu: topology.agents[0].status().pod_mtu.expect("an MTU").into(),
             is_replaced: false,
             has_policy: false,
+            memif_apps: Vec::new(),
             _servers: servers,
             _router: router,
             topology,
@@ -288,12 +299,16 @@ impl Cluster {
             cluster.add_policy();
         }
         cluster.await_agents();
+        cluster.connect_memif();
         cluster
     }
 
     pub(super) fn namespace(&self, client: Client) -> &Namespace {
         match client {
-            Client::Pod(name) => &self.topology.pods[pod_index(name)].namespace,
+            Client::Pod(name) => match self.memif_app(name) {
+                Some(app) => &app.namespace,
+                None => &self.topology.pods[pod_index(name)].namespace,
+            },
             Client::Host => &self.topology.nodes[0].namespace,
             Client::External => &self.topology.outside,
         }

@@ -13,6 +13,7 @@ mod axes;
 mod cluster;
 mod findings;
 mod kube_proxy;
+mod memif;
 mod model;
 mod packets;
 mod policies;
@@ -31,7 +32,7 @@ use crate::common::Testbed;
 /// The combinations of `./dev test`. Each value occurs at least once.
 const SUBSET: [&str; 6] = [
     "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart,bgp",
-    "af-xdp,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced",
+    "af-xdp,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced,memif",
     "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
     "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill,bgp",
     "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event",

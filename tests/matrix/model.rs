@@ -29,6 +29,8 @@ pub(super) const PODS: [(u8, &str); 6] = [
 ];
 /// The pods that get a bandwidth limit or a hostPort.
 pub(super) const SPECIAL_PODS: [&str; 2] = ["near", "far"];
+/// The pods that get a memif port.
+pub(super) const MEMIF_PODS: [&str; 2] = ["near", "old"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Family {
@@ -301,8 +303,14 @@ impl Path {
                 || self.servers(false).iter().any(|it| node_of(it) != entry))
     }
 
-    /// Returns the source addresses that `server` may see (docs/services.md).
-    pub(super) fn sources(self, combination: Combination, server: &str) -> Vec<IpAddr> {
+    /// Returns the source addresses that `server` may see (docs/services.md). A memif client has no
+    /// socket in its pod.
+    pub(super) fn sources(
+        self,
+        combination: Combination,
+        server: &str,
+        from_memif: bool,
+    ) -> Vec<IpAddr> {
         let (family, services, (entry, nic)) = (self.family, combination.services(), self.entry());
         let overlay = vec![family.in_pod_cidr(entry, 0)];
         let on_link = |n| {
@@ -330,6 +338,7 @@ impl Path {
         let is_socket_lb = !matches!(services, Services::Dnat | Services::KubeProxy)
             && self.traffic == Traffic::Tcp
             && self.client != Client::External
+            && !from_memif
             && is_service
             && entry == 1;
         if is_socket_lb || matches!(self.target, Target::Pod(..) | Target::Outside) {

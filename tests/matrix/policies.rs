@@ -112,7 +112,7 @@ impl Cluster {
         self.await_agents();
         for client in CLIENTS {
             (self.namespace(Client::Host)).await_dns_proxy(&Family::V4.pod(client).to_string());
-            let pod = self.namespace(Client::Pod(client));
+            let pod = &self.topology.pods[pod_index(client)].namespace;
             for (family, server) in Family::BOTH.into_iter().zip(KUBE_DNS) {
                 let outside = family.node(OUTSIDE, Nic::Underlay);
                 let mut early =

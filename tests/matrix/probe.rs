@@ -65,6 +65,18 @@ impl Probe {
         self.first.as_ref().is_some_and(|it| it.server == pod)
     }
 
+    fn is_from_memif(&self, cluster: &Cluster) -> bool {
+        matches!(self.path.client, Client::Pod(name) if cluster.memif_app(name).is_some())
+    }
+
+    pub(super) fn uses_memif(&self, cluster: &Cluster) -> bool {
+        let server = self
+            .first
+            .as_ref()
+            .and_then(|it| cluster.memif_app(&it.server));
+        server.is_some() || self.is_from_memif(cluster)
+    }
+
     /// Exchanges one message each way, and checks that the backend and the source stay the same.
     pub(super) fn exchange(&mut self, lengths: [usize; 2], timeout: Duration) -> Outcome {
         let flow = self
@@ -105,7 +117,9 @@ impl Probe {
         {
             return Err((Fault::WrongBackend, server.clone()));
         }
-        let expected = self.path.sources(cluster.combination, server);
+        let expected = self
+            .path
+            .sources(cluster.combination, server, self.is_from_memif(cluster));
         if !expected.contains(&source.ip()) {
             return Err((
                 Fault::WrongSource,

@@ -80,6 +80,7 @@ impl Scenario {
                 let host = self.cluster.namespace(Client::Host);
                 self.is_partitioned = combination.tunnel() == Tunnel::Encrypted
                     && host.interface(&[], "viaduct-wg").is_empty();
+                self.held.retain(|it| !it.uses_memif(&self.cluster));
                 self.with_traffic("while the agents end", |agent| {
                     if event == Event::Kill {
                         agent.kill();
@@ -87,10 +88,12 @@ impl Scenario {
                         agent.stop();
                     }
                 });
+                self.cluster.disconnect_memif();
                 self.round("without agents");
                 self.with_traffic("while the agents start", TestAgent::start);
                 self.is_partitioned = false;
                 self.cluster.await_agents();
+                self.cluster.connect_memif();
             }
         }
         self.await_convergence();

@@ -67,11 +67,35 @@ impl Cluster {
 }
 
 impl Probe {
+    /// Checks that a memif server gets all messages, and whether its replies are leased.
+    fn check_lease(&mut self, cluster: &Cluster, server: &str, timeout: Duration) -> Outcome {
+        let (topology, combination, mut outcome) = (&cluster.topology, cluster.combination, Ok(()));
+        let agent = &topology.agents[usize::from(node_of(server)) - 1];
+        let [leased, ordinary] = agent.count_memif(&topology.pods[pod_index(server)], || {
+            outcome = (0..MESSAGES).try_for_each(|_| self.exchange([SMALL; 2], timeout));
+        });
+        outcome?;
+        let is_limited = combination.limits().iter().any(|it| it.0 == server);
+        let replies = match combination.attachment() {
+            _ if is_limited => ordinary[0],
+            Attachment::NoFastPath => leased[0] + ordinary[0],
+            _ => leased[0],
+        };
+        let agrees = replies.min(leased[1] + ordinary[1]) >= MESSAGES - REVALIDATIONS;
+        agrees.then_some(()).ok_or_else(|| {
+            let detail = format!("[from, to] {server}: {leased:?} leased, {ordinary:?} ordinary");
+            (Fault::WrongDatapath, detail)
+        })
+    }
+
     /// Exchanges small messages, and compares the workers' counters at both pods with the model.
     /// All other flows must be idle.
     pub(super) fn check_datapath(&mut self, cluster: &Cluster, timeout: Duration) -> Outcome {
         self.check(cluster, [SMALL; 2], timeout)?;
         let server = self.first.clone().expect("a reply").server;
+        if self.uses_memif(cluster) {
+            return self.check_lease(cluster, &server, timeout);
+        }
         let pods = [CLIENT, server.as_str()];
         let before = cluster.worker_packets(pods);
         (0..MESSAGES).try_for_each(|_| self.exchange([SMALL; 2], timeout))?;

@@ -1,0 +1,9 @@
+//! Tests of pods that reach the workers through memif.
+
+mod bad_clients;
+mod diagnostics;
+mod forwarding;
+mod lifecycle;
+mod protections;
+mod raw_client;
+mod rig;
