@@ -1,10 +1,13 @@
 //! Tests the pods' quota in the conntrack table (`control/agent/src/ruleset/conntrack_quota.rs`).
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::thread::sleep;
 use std::time::Duration;
+
+use etherparse::TcpHeader;
+use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::common::{Namespace, Pod, Topology, address_echo_server, probe_addresses, wait_for};
 
@@ -13,6 +16,18 @@ const NODE: &str = "192.0.2.1";
 const SERVERS: u16 = 256;
 /// The age from which a packet makes an answered UDP flow assured.
 const STREAM_AGE: Duration = Duration::from_millis(2100);
+
+/// A segment's sender (0 is the client), sequence and acknowledgement numbers, and FIN flag.
+type Segment = (usize, u32, u32, bool);
+/// A handshake, and then a close.
+const CONNECTION: [Segment; 6] = [
+    (0, 1, 0, false),
+    (1, 1, 2, false),
+    (0, 2, 2, false),
+    (0, 2, 2, true),
+    (1, 2, 3, true),
+    (0, 3, 3, false),
+];
 
 fn sysctl(node: &Namespace, name: &str) -> usize {
     let value = node.run(&format!("sysctl -n net.netfilter.nf_conntrack_{name}"));
@@ -43,14 +58,52 @@ impl Load {
         }
     }
 
-    /// Sends a datagram on each of a pod's flows, which are numbered in percent of the table.
-    fn send(&self, pod: &Pod, percent: Range<usize>, is_answered: bool) {
+    /// Returns the client ports of the flows, which are numbered in percent of the table.
+    fn ports(&self, percent: Range<usize>) -> Range<u16> {
         let port = |percent| {
             let ports: usize = self.table_size * percent / 100 / self.servers.len();
             u16::try_from(1024 + ports).expect("a port")
         };
+        port(percent.start)..port(percent.end)
+    }
+
+    /// Sends `segments` on each of a pod's connections to the node. They have no sockets.
+    fn send_tcp(&self, pod: &Pod, node: &Namespace, percent: Range<usize>, segments: &[Segment]) {
+        let ips = [&*pod.v4(), NODE].map(|it| it.parse::<Ipv4Addr>().expect("an IP"));
+        let sockets = [(&pod.namespace, ips[0]), (node, ips[1])].map(|(at, ip)| {
+            at.run(
+                "nft add table ip quiet ; add chain ip quiet out { type filter hook output priority raw ; } ; \
+                 add rule ip quiet out tcp flags rst drop"
+            );
+            let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP));
+            let socket = at.enter(open).expect("a socket");
+            socket.bind(&SocketAddr::from((ip, 0)).into()).expect("a local IP");
+            socket
+        });
+        for ports in self
+            .ports(percent)
+            .flat_map(|it| (0..SERVERS).map(move |to| [it, 20_000 + to]))
+        {
+            for &(from, sequence, ack, fin) in segments {
+                let mut tcp = TcpHeader::new(ports[from], ports[1 - from], sequence, 512);
+                (tcp.syn, tcp.fin) = (sequence == 1, fin);
+                (tcp.ack, tcp.acknowledgment_number) = (ack != 0, ack);
+                let sum =
+                    tcp.calc_checksum_ipv4_raw(ips[from].octets(), ips[1 - from].octets(), &[]);
+                tcp.checksum = sum.expect("a checksum");
+                // A full table refuses the node's segments.
+                let _ = sockets[from].send_to(
+                    &tcp.to_bytes(),
+                    &SocketAddr::from((ips[1 - from], 0)).into(),
+                );
+            }
+        }
+    }
+
+    /// Sends a datagram on each of a pod's flows.
+    fn send(&self, pod: &Pod, percent: Range<usize>, is_answered: bool) {
         pod.namespace.enter(|| {
-            for port in port(percent.start)..port(percent.end) {
+            for port in self.ports(percent) {
                 let client = UdpSocket::bind(("0.0.0.0", port)).expect("a socket");
                 for server in &self.servers {
                     let to = server.local_addr().expect("an address");
@@ -140,6 +193,45 @@ fn full_table_of_assured_flows_denies_only_their_pod() {
     wait_for("the end of the denial", || {
         connects(app) && !cluster.agents[0].problems_text().contains(&report)
     });
+}
+
+#[test]
+fn full_table_of_held_back_handshakes_denies_only_their_pod() {
+    let mut cluster = Topology::web_service("");
+    let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
+    let (load, _server) = (Load::new(node), address_echo_server(node));
+    wait_for("the pods' network", || connects(app) && connects(near));
+    node.run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_syn_recv=900");
+    cluster.agents[0].kill();
+    load.send_tcp(app, node, 0..100, &CONNECTION[..2]);
+    load.send_tcp(app, node, 0..100, &CONNECTION[2..3]);
+    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
+    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
+    assert!((90..98).contains(&percent), "{percent} % are assured");
+    assert!(!connects(app));
+    wait_for("another pod's connection", || connects(near));
+}
+
+#[test]
+fn full_table_of_closed_connections_yields_only_the_heaviest_pods() {
+    let cluster = Topology::web_service("");
+    let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
+    let (load, _server) = (Load::new(node), address_echo_server(node));
+    wait_for("the pods' network", || connects(app) && connects(near));
+    load.send_tcp(app, node, 0..2, &CONNECTION[..3]);
+    load.send_tcp(app, node, 2..85, &CONNECTION);
+    load.send_tcp(near, node, 0..1, &CONNECTION);
+    assert!(sysctl(node, "count") > load.table_size * 85 / 100);
+    load.send_tcp(app, node, 85..92, &CONNECTION);
+    wait_for("room", || sysctl(node, "count") < load.table_size * 3 / 4);
+    for (pod, state, percent) in [(near, "TIME_WAIT", 0..1), (app, "ESTABLISHED", 0..2)] {
+        let kept = node.run(&format!(
+            "conntrack -L -p tcp --state {state} -s {} --dport 20000",
+            pod.v4()
+        ));
+        assert_eq!(kept.lines().count(), load.ports(percent).len(), "{state}");
+    }
+    assert!(connects(app) && connects(near) && !has_quota_drops(&cluster));
 }
 
 #[test]

@@ -167,7 +167,7 @@ fn check_offloadable(
     Ok(PreNatTuple { client, to })
 }
 
-fn tcp_state(attributes: &[ConntrackAttribute]) -> Option<u8> {
+pub(crate) fn tcp_state(attributes: &[ConntrackAttribute]) -> Option<u8> {
     let mut infos = attributes.iter().flat_map(|attribute| match attribute {
         ConntrackAttribute::CtaProtoInfo(infos) => &infos[..],
         _ => &[],

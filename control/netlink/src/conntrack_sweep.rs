@@ -8,13 +8,14 @@ use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, 
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, Nla};
 
 use crate::conntrack::{Replies, family_of, is_missing_entry, tuples};
+use crate::conntrack_nat::tcp_state;
 
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 /// The number of deletions per datagram. The socket's buffer must hold their ACKs.
 const BATCH_SIZE: usize = 64;
 
-/// The identity of a conntrack entry.
+/// The identity and state of a conntrack entry.
 #[derive(Clone, Copy, Debug)]
 pub struct ConntrackEntry {
     /// The value that nftables reads as `ct id`.
@@ -23,6 +24,10 @@ pub struct ConntrackEntry {
     pub client: IpAddr,
     /// The receiver of the first packet, after DNAT.
     pub server: IpAddr,
+    /// The `enum tcp_conntrack` of a TCP connection.
+    pub tcp_state: Option<u8>,
+    /// The time until the entry expires.
+    pub seconds_left: u32,
 }
 
 /// Calls `keep` for each conntrack entry of the thread's network namespace, and deletes those for
@@ -70,7 +75,18 @@ fn parse(message: &ConntrackMessage) -> Option<(ConntrackEntry, &[ConntrackAttri
     let (client, server, mut id) = (source(original)?, source(reply)?, [0; 4]);
     let attribute = (attributes.iter()).find(|it| it.kind() == CTA_ID && it.value_len() == 4)?;
     attribute.emit_value(&mut id);
-    Some((ConntrackEntry { id, client, server }, attributes))
+    let timeout = attributes.iter().find_map(|it| match it {
+        ConntrackAttribute::CtaTimeout(seconds) => Some(*seconds),
+        _ => None,
+    });
+    let entry = ConntrackEntry {
+        id,
+        client,
+        server,
+        tcp_state: tcp_state(attributes),
+        seconds_left: timeout.unwrap_or(u32::MAX),
+    };
+    Some((entry, attributes))
 }
 
 fn source(tuple: &[Tuple]) -> Option<IpAddr> {

@@ -9,6 +9,7 @@
 //! to the change.
 
 mod address_owners;
+mod closed_connections;
 mod desired_entries;
 pub(crate) mod device;
 mod entry_cache;

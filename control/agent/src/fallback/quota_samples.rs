@@ -11,6 +11,7 @@ use tracing::debug;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::{Family, KernelSets, NftError};
 
+use super::closed_connections;
 use crate::ruleset::conntrack_quota::{
     BLOCKED, DENIED, FULL, OVERFLOW, SAMPLES, SLOT_OWNERS, SLOTS, named, sampling_intervals, slot,
 };
@@ -20,9 +21,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a dump of the conntrack table, as a multiple of the time that it took.
 pub(super) const PAUSE_FACTOR: u32 = 20;
 
-/// Starts a task that publishes the denied IPs. It ends when the receiver is dropped.
+/// Starts the tasks that publish the denied IPs and evict closed connections. They end when the
+/// receiver is dropped.
 pub(super) fn spawn(sets: KernelSets) -> watch::Receiver<BTreeSet<IpAddr>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
+    let (own_sets, own_sender) = (sets.clone(), sender.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            () = closed_connections::run(&own_sets, PAUSE_FACTOR) => {}
+            () = own_sender.closed() => {}
+        }
+    });
     tokio::spawn(async move {
         let (mut prune_at, mut pruned_size) = (Instant::now(), None);
         while !sender.is_closed() {

@@ -1,0 +1,76 @@
+//! Evicts the heaviest clients' closed TCP connections from a nearly full conntrack table.
+//!
+//! Their entries are assured, so a new flow cannot evict them. The kernel's garbage collector can,
+//! but only after a flow has been dropped, and its next run may be a minute away.
+
+use std::collections::HashMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use tracing::debug;
+use viaduct_mounts::sysctl;
+use viaduct_netlink::retain_conntrack_entries;
+use viaduct_nftables::KernelSets;
+
+use crate::ruleset::conntrack_quota::CLOSED;
+use crate::sysctls::conntrack_size;
+
+/// The values of `enum tcp_conntrack` that may yield, each with the name of its timeout.
+const STATES: [(u8, &str); 4] = [
+    (4, "fin_wait"),
+    (6, "last_ack"),
+    (7, "time_wait"),
+    (8, "close"),
+];
+/// The seconds for which an entry stays after its last packet. They cover a few retransmissions.
+const MIN_IDLE: u32 = 3;
+/// The elements of [`CLOSED`] that make a dump worthwhile. They stand for 3 to 6 % of the table.
+const MIN_SAMPLES: usize = 8;
+/// The intervals between checks, below and above half of the table.
+const CALM_INTERVAL: Duration = Duration::from_secs(2);
+const BUSY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Watches the table forever. A dump that frees little is followed by a pause that is `pause_factor`
+/// times as long.
+pub(super) async fn run(sets: &KernelSets, pause_factor: u32) {
+    loop {
+        let percent = conntrack_size::current().unwrap_or(u32::MAX) / 100;
+        let used = conntrack_size::used().unwrap_or(0);
+        let mut pause = if used > 50 * percent {
+            BUSY_INTERVAL
+        } else {
+            CALM_INTERVAL
+        };
+        if used > 90 * percent && (sets.keys(CLOSED).await).is_ok_and(|it| it.len() >= MIN_SAMPLES)
+        {
+            let began = Instant::now();
+            let evicted = evict(percent).await;
+            debug!(?evicted, "evicting closed connections from conntrack");
+            if evicted.unwrap_or(0) < percent {
+                pause += began.elapsed() * pause_factor;
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Deletes all but `kept` of each client's closed connections, and returns the number deleted.
+async fn evict(kept: u32) -> io::Result<u32> {
+    let mut timeouts = HashMap::new();
+    for (state, name) in STATES {
+        let text = sysctl::read(&format!("netfilter/nf_conntrack_tcp_timeout_{name}"))?;
+        timeouts.insert(state, text.trim().parse::<u32>().unwrap_or(0));
+    }
+    let mut closed = HashMap::<_, u32>::new();
+    retain_conntrack_entries(|entry| {
+        let timeout = entry.tcp_state.and_then(|it| timeouts.get(&it));
+        if timeout.is_none_or(|it| it.saturating_sub(entry.seconds_left) <= MIN_IDLE) {
+            return true;
+        }
+        let count = closed.entry(entry.client).or_default();
+        *count += 1;
+        *count <= kept
+    })
+    .await?;
+    Ok(closed.values().map(|it| it.saturating_sub(kept)).sum())
+}
