@@ -303,7 +303,7 @@ fn a_pod_is_blocked_while_its_limit_cannot_be_applied() {
 }
 
 #[test]
-fn without_the_fallback_host_traffic_is_limited_or_blocked() {
+fn without_the_fallback_host_traffic_is_limited_or_reported() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let (slow, host) = (bed.pod(&node, "slow", 2), &node.namespace);
@@ -325,9 +325,10 @@ fn without_the_fallback_host_traffic_is_limited_or_blocked() {
 
     host.run("tc qdisc replace dev veth-slow root handle 1: pfifo");
     wait_for("the problem", || {
-        agent.problems_text().contains("pod veth-slow is blocked")
+        agent.problems_text().contains("pod veth-slow is unlimited")
     });
-    assert_eq!(host.ping(&slow.v4(), 1, 56), 0);
+    host.await_ping(&slow.v4());
+    assert_capped(&slow.namespace, host, "192.0.2.1");
     agent.kill();
     host.run("tc qdisc delete dev veth-slow root");
     agent.start();

@@ -84,8 +84,8 @@ pub struct FallbackStatus {
 pub struct ShapingStatus {
     /// The drops of each limited pod's qdiscs.
     pub drops: BTreeMap<String, ShapingDrops>,
-    /// The error for each pod that is blocked because its qdiscs cannot be added.
-    pub blocked: BTreeMap<String, String>,
+    /// The error for each pod whose qdiscs cannot be added.
+    pub failed: BTreeMap<String, String>,
 }
 
 /// The packets that exceeded a pod's bandwidth limits while the queue was full.

@@ -27,23 +27,9 @@ const INGRESS: TcHandle = TcHandle {
     major: 0xffff,
     minor: TcHandle::MIN_INGRESS,
 };
-const EGRESS: TcHandle = TcHandle {
-    major: 0xffff,
-    minor: TcHandle::MIN_EGRESS,
-};
 /// The priority and protocol (`ETH_P_ALL`) of the redirecting filter. It runs after Viaduct's eBPF
 /// filters, which must see every packet.
 const FILTER_INFO: u32 = 49_200 << 16 | 3_u16.to_be() as u32;
-/// Those of the blocking filters, which run just before it.
-const BLOCK_INFO: u32 = FILTER_INFO - (1 << 16);
-
-// From linux/pkt_cls.h and linux/bpf_common.h.
-const TCA_BPF_OPS_LEN: u16 = 4;
-const TCA_BPF_OPS: u16 = 5;
-const TCA_BPF_FLAGS: u16 = 8;
-const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
-const TC_ACT_SHOT: u32 = 2;
-const BPF_RET: u16 = 6;
 
 // The attributes and a constant of linux/pkt_sched.h.
 const TCA_TBF_PARMS: u16 = 1;
@@ -231,62 +217,6 @@ impl Kernel {
         self.request(&what, RouteNetlinkMessage::NewTrafficFilter(filter), flags)
             .await
             .map(drop)
-    }
-
-    /// Drops the packets that the kernel sends or receives on an interface.
-    ///
-    /// # Errors
-    ///
-    /// If the kernel lacks `cls_bpf`.
-    pub async fn block_interface(&self, link: &LinkInfo) -> Result<(), KernelError> {
-        let filter = |parent| {
-            // One `struct sock_filter`.
-            let program = [
-                &BPF_RET.to_ne_bytes()[..],
-                &[0; 2],
-                &TC_ACT_SHOT.to_ne_bytes(),
-            ];
-            let options = [
-                (TCA_BPF_OPS, program.concat()),
-                (TCA_BPF_OPS_LEN, 1_u16.to_ne_bytes().into()),
-                (TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes().into()),
-            ];
-            let option = |(kind, value)| TcOption::Other(DefaultNla::new(kind, value));
-            let mut filter = tc_message(link.index, parent);
-            (filter.header.info, filter.header.handle) = (BLOCK_INFO, HANDLE);
-            filter.attributes = vec![
-                TcAttribute::Kind("bpf".into()),
-                TcAttribute::Options(options.map(option).into()),
-            ];
-            RouteNetlinkMessage::NewTrafficFilter(filter)
-        };
-        let what = format!("add a drop filter to {}", link.name);
-        let flags = NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK;
-        for request in [new_clsact(link.index), filter(INGRESS), filter(EGRESS)] {
-            match self.request(&what, request, flags).await {
-                Err(error) if !error.exists() => return Err(error),
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes the filters that [`Self::block_interface`] adds.
-    ///
-    /// # Errors
-    ///
-    /// If the netlink request fails.
-    pub async fn unblock_interface(&self, interface: u32) -> Result<(), KernelError> {
-        for parent in [INGRESS, EGRESS] {
-            let mut message = tc_message(interface, parent);
-            (message.header.info, message.header.handle) = (BLOCK_INFO, HANDLE);
-            let request = RouteNetlinkMessage::DelTrafficFilter(message);
-            unless_absent(
-                self.request("remove a drop filter", request, NLM_F_ACK)
-                    .await,
-            )?;
-        }
-        Ok(())
     }
 
     /// Removes the filter that [`Self::redirect_ingress`] adds.

@@ -1,4 +1,4 @@
-//! Reports the pods that are blocked because their bandwidth limits cannot be applied.
+//! Reports the pods whose bandwidth limits cannot be applied.
 
 use viaduct_model::{ObjectRef, Problem};
 
@@ -6,12 +6,17 @@ use super::ReportView;
 use super::problem::NodeProblem;
 use crate::ipcache::PodLookup;
 
-/// Returns the problems of the blocked pods that have a Pod object, and those of the others.
-pub(super) fn blocked_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>) {
+/// Returns the problems of those pods that have a Pod object, and those of the others.
+pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>) {
     let (mut of_objects, mut of_node) = (Vec::new(), Vec::new());
     let pods = std::cell::LazyCell::new(|| PodLookup::new(view.state));
+    let state = if view.agent.slow_path.is_some() {
+        "blocked"
+    } else {
+        "unlimited in its traffic with hosts"
+    };
     for port in &view.agent.ports {
-        let Some(error) = view.agent.shaping.blocked.get(&port.name) else {
+        let Some(error) = view.agent.shaping.failed.get(&port.name) else {
             continue;
         };
         let cause = format!("its bandwidth limit cannot be applied: {error}");
@@ -20,7 +25,7 @@ pub(super) fn blocked_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProb
         if let Some(name) = pods.by_port(port).filter(|_| view.state.cluster.is_some()) {
             let (pod, effect) = (
                 ObjectRef::new("v1", "Pod", name.clone()),
-                "the pod is blocked",
+                format!("the pod is {state}"),
             );
             of_objects.push(Problem::new(
                 pod,
@@ -30,7 +35,7 @@ pub(super) fn blocked_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProb
                 fix,
             ));
         } else {
-            let text = format!("pod {} is blocked, because {cause}", port.name);
+            let text = format!("pod {} is {state}, because {cause}", port.name);
             of_node.push(NodeProblem::minor("kernel", text, Some(fix.to_owned())));
         }
     }

@@ -4,8 +4,8 @@
 //! all of them, with or without the agent. nftables blocks a pod whose qdiscs cannot be added.
 //!
 //! Without the kernel fallback, the workers forward and limit the traffic between pods. The qdiscs
-//! see all other traffic, and get the rate that the workers have left over in the last second. A tc
-//! filter then takes the place of nftables.
+//! see all other traffic, and get the rate that the workers have left over in the last second. A pod
+//! whose qdiscs cannot be added is then only reported, because such nodes need not have the modules.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -121,11 +121,7 @@ impl Shaping {
         let (links, _) = kernel.links().await?;
         let options = with_own_interfaces(options, &links);
         self.sync(kernel, &options.ports, &links).await;
-        let mut result = Ok(());
-        for limits in self.failed.keys().filter_map(|it| self.applied.get(it)) {
-            result = result.and(kernel.block_interface(&limits.link).await);
-        }
-        result
+        Ok(())
     }
 
     /// Applies the limits of the default network's `pods`, and removes all others.
@@ -156,23 +152,12 @@ impl Shaping {
             let is_known = self.applied.get(index) == Some(limits) && !failed.contains_key(index);
             if let Err(error) = apply(kernel, limits, &shaped, is_known).await {
                 if !failed.contains_key(index) {
-                    warn!(pod = limits.pod, %error, "blocking a pod whose bandwidth limit cannot be applied");
+                    warn!(pod = limits.pod, %error, "cannot apply a pod's bandwidth limit");
                 }
                 self.failed.insert(*index, error.to_string());
             }
         }
-        let mut removed = remove_unwanted(kernel, &wanted, &ifbs, &shaped).await;
-        for link in links
-            .iter()
-            .filter(|it| !self.failed.contains_key(&it.index))
-        {
-            // The previous agent may have blocked any pod.
-            if failed.contains_key(&link.index)
-                || (self.checked.is_none() && pods.iter().any(|it| it.interface == link.name))
-            {
-                removed = removed.and(kernel.unblock_interface(link.index).await);
-            }
-        }
+        let removed = remove_unwanted(kernel, &wanted, &ifbs, &shaped).await;
         if let Err(error) = &removed {
             warn!(%error, "cannot remove an unused bandwidth limit; will retry");
         }
@@ -185,7 +170,7 @@ impl Shaping {
         failed.map(|it| &*it.link.name).collect()
     }
 
-    /// Reads the qdiscs' drop counters, and lists the blocked pods.
+    /// Reads the qdiscs' drop counters, and lists the pods that lack a qdisc.
     pub(crate) async fn status(&self, kernel: &Kernel) -> Result<ShapingStatus, KernelError> {
         if self.applied.is_empty() {
             return Ok(ShapingStatus::default());
@@ -201,16 +186,13 @@ impl Shaping {
         let pods = || self.applied.values();
         Ok(ShapingStatus {
             drops: pods().map(|it| (it.pod.clone(), drops(it))).collect(),
-            blocked: pods().filter_map(error).collect(),
+            failed: pods().filter_map(error).collect(),
         })
     }
 }
 
 /// Removes the qdiscs, filters and IFB devices of all limits.
 pub(crate) async fn remove_all(kernel: &Kernel, links: &[LinkInfo]) -> Result<(), KernelError> {
-    for link in links.iter().filter(|it| it.kind.as_deref() == Some("veth")) {
-        kernel.unblock_interface(link.index).await?;
-    }
     let shaped = kernel.shaped_interfaces().await?;
     remove_unwanted(kernel, &BTreeMap::new(), &ifb_devices(links), &shaped).await
 }
