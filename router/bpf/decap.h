@@ -180,6 +180,7 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	    (eth->h_dest[0] & 1) || !parse_packet(eth, end, &scratch->pkt) ||
 	    decap->outer.inner_frame_len != sizeof(*eth) + scratch->pkt.length || scratch->pkt.ttl <= 1)
 		return false;
+	discount_damaged_rst(eth + 1, end, &scratch->pkt);
 	src_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.saddr);
 	owner = bpf_map_lookup_elem(&next_hops, &src_route.id);
 	if (src_route.type != ROUTE_REMOTE || !owner || !owner->present ||

@@ -12,6 +12,10 @@
 #define MAX_HEADERS_LEN 160
 // The longest IPv6 options header that is skipped.
 #define MAX_OPTIONS_LEN 64
+// The length of TCP's timestamp option, with padding.
+#define TCP_TIMESTAMPS_LEN 12
+// A distance between sequence numbers that exceeds every window.
+#define BEYOND_WINDOW 0x55555555
 
 // Pulls the headers into the skb's linear area, unless `needed` bytes are already there. Pulling
 // costs an allocation, and slows down the receiver's copy of the remaining data.
@@ -67,6 +71,42 @@ static __always_inline __u32 tcp_number(const __be32 *header, __u32 flags)
 
 	barrier_var(number);
 	return number | (number - 1) >> 63;
+}
+
+// Gives an RST with a wrong checksum a number outside the window, so that the flow table ignores it.
+// Call this once, between parsing and tracking. Only a bare header is verified, with or without
+// timestamps. The volatile reads save registers.
+static __always_inline void discount_damaged_rst(void *ip, void *end, struct packet_info *pkt)
+{
+	const volatile __u32 *words = (void *)pkt;
+	__u64 len, sum;
+	void *l4;
+
+	if (__builtin_expect(!(*(volatile __u8 *)&pkt->tcp_flags & TCP_RST), 1))
+		return;
+	l4 = ip + *(volatile __u8 *)&pkt->ip_hlen;
+	if (l4 + TCP_HLEN > end)
+		return;
+	len = pkt->length - pkt->ip_hlen;
+	sum = bpf_htonl(IPPROTO_TCP + len);
+	// The pseudo-header. The prefix of an IPv4-mapped address adds nothing.
+	for (int i = 0; i < 2 * sizeof(struct ip_addr) / 4; i++)
+		sum += words[i];
+	// A virtual link does not finish an offloaded checksum.
+	if (((__u16 *)l4)[8] == csum_fold16((sum & 0xffff) + (sum >> 16)))
+		return;
+	words = l4;
+	for (int i = 0; i < TCP_HLEN / 4; i++)
+		sum += words[i];
+	if (len != TCP_HLEN) {
+		words += TCP_HLEN / 4;
+		if (len != TCP_HLEN + TCP_TIMESTAMPS_LEN || (void *)words + TCP_TIMESTAMPS_LEN > end)
+			return;
+		for (int i = 0; i < TCP_TIMESTAMPS_LEN / 4; i++)
+			sum += words[i];
+	}
+	if (csum_fold16((sum & 0xffff) + (sum >> 16)) != 0xffff)
+		pkt->tcp_number += BEYOND_WINDOW;
 }
 
 // Reads the ports and TCP flags, or the ICMP type. Returns false for a truncated header, for

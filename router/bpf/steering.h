@@ -133,6 +133,7 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 			pkt->length = view->len - (ip - view->data);
 		if (!parse_flow(ip, view->end, ethertype, pkt))
 			return false;
+		discount_damaged_rst(ip, view->end, pkt);
 		measure_segments(pkt, view->gso_size);
 		if (pkt->l4_hlen && !flow_track(scratch->flow.to_cluster | TRACK_UNVERIFIED) &&
 		    source_is_valid())

@@ -156,6 +156,7 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 		pull_headers(skb, MAX_HEADERS_LEN);
 		return handle_probe(skb, src_route.id, mode);
 	}
+	discount_damaged_rst(eth + 1, end, &pkt);
 	wire_len = measure_segments(&pkt, skb->gso_size);
 	dst = lookup_port(dst_route.id);
 	if (mode == MODE_OFF || dst_route.type != ROUTE_LOCAL || pkt.ttl <= 1 ||

@@ -62,6 +62,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, pkt) ||
 	    skb->len != sizeof(*eth) + pkt->length || pkt->ttl <= 1)
 		return TC_ACT_UNSPEC;
+	discount_damaged_rst(eth + 1, end, pkt);
 	src_route = lookup_route(src.port->network, src.port->vni, &pkt->saddr);
 	if (src_route.type != ROUTE_LOCAL || src_route.id != src.id)
 		return TC_ACT_UNSPEC;

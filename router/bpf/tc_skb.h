@@ -41,6 +41,7 @@ __noinline int load_flow(struct __sk_buff *skb)
 	scratch->pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
 	if (!parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt))
 		return false;
+	discount_damaged_rst(eth + 1, end, &scratch->pkt);
 	measure_segments(&scratch->pkt, skb->gso_size);
 	return scratch->pkt.l4_hlen;
 }

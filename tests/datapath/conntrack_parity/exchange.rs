@@ -172,13 +172,14 @@ impl Exchange<'_> {
         let mut header = TcpHeader::new(from.port(), to.port(), sequence, 512);
         match flags {
             Flags::Syn => header.syn = true,
-            Flags::Rst => header.rst = true,
+            Flags::Rst | Flags::DamagedRst => header.rst = true,
             Flags::FinAck => {
                 (header.fin, header.ack, header.acknowledgment_number) = (true, true, ack);
             }
         }
         let pseudo = pseudo_header(from.ip(), to.ip(), 6, TcpHeader::MIN_LEN);
         header.checksum = !fold(pseudo + sum(&header.to_bytes()));
+        header.window_size += u16::from(matches!(flags, Flags::DamagedRst));
         let open = || Socket::new(Domain::for_address(to), Type::RAW, Some(Protocol::TCP));
         let raw = self.pods[end].namespace.enter(open)?;
         raw.send_to(&header.to_bytes(), &SocketAddr::new(to.ip(), 0).into())

@@ -18,6 +18,8 @@ const LONG_IDLE: Step = Idle(13);
 pub(super) enum Flags {
     Syn,
     Rst,
+    /// An RST with a wrong checksum.
+    DamagedRst,
     FinAck,
 }
 
@@ -107,6 +109,9 @@ impl Generator {
                 all.push([steps, self.closing()].concat());
             }
         }
+        let damaged = Stray(end, Flags::DamagedRst, 10_000);
+        let steps = vec![Idle(1), damaged, LONG_IDLE, self.send(SERVER)];
+        all.push([steps, self.closing()].concat());
         // Conntrack itself loses a half-closed connection to a stray RST or SYN.
         let (stray, rest) = (self.stray(peer, Flags::FinAck), self.send(peer));
         all.push(vec![
