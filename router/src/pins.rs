@@ -1,6 +1,7 @@
 //! Finds and removes the eBPF state that outlives an agent: links and maps pinned in bpffs, and tc
 //! filters.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -95,6 +96,14 @@ pub fn attached_program_ids(dir: &Path) -> Vec<u32> {
     let filters = clsact::list_by_owner(owner(dir)).unwrap_or_default();
     programs.extend(filters.iter().map(|filter| filter.program));
     programs
+}
+
+/// Returns the IDs of the maps that these programs use.
+pub(crate) fn map_ids(programs: &[u32]) -> BTreeSet<u32> {
+    let loaded = aya::programs::loaded_programs().filter_map(Result::ok);
+    (loaded.filter(|it| programs.contains(&it.id())))
+        .flat_map(|it| it.map_ids().ok().flatten().unwrap_or_default())
+        .collect()
 }
 
 /// Removes the links, maps and tc filters left by a stopped agent whose pin directory is `dir`.

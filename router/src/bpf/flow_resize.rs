@@ -9,13 +9,12 @@ use std::sync::atomic::Ordering;
 use std::{fs, io};
 
 use aya::EbpfLoader;
+use libbpf_rs::{MapCore, MapFlags, MapHandle};
 
 use super::flow_entry::{FlowEntry, FlowTuple};
 use super::flow_table::{FlowOperation, FlowTable, PINNED_MAPS, ShareTable, pin_paths};
 use super::maps::BpfMap;
-
-/// An entry count that leaves no room in any table.
-const FROZEN: i64 = 1 << 40;
+use crate::pins::{attached_program_ids, map_ids};
 
 /// The pinned table, if this agent replaces it.
 pub(super) struct OldFlowTable {
@@ -54,9 +53,8 @@ impl OldFlowTable {
             usage: BpfMap::from_pin(&usage).ok()?,
         };
         let (size, used) = (old.entries.capacity, old.usage.get(&0).ok()??.entries);
-        let is_frozen = used > FROZEN / 2;
         let fits = capacity > size || used <= (capacity / 2).into();
-        (is_frozen || (capacity != size && fits)).then_some(old)
+        (capacity != size && fits).then_some(old)
     }
 
     /// Copies the flows that `new` lacks, or has in an older state. Only the first pass copies
@@ -98,11 +96,19 @@ impl OldFlowTable {
         }
     }
 
-    /// Prepares the takeover.
-    pub(super) fn freeze(&self, new: &FlowTable) -> io::Result<()> {
-        let mut usage = ShareTable::read(&self.usage)?;
-        usage.entries = FROZEN;
-        self.usage.write(&0, &usage)?;
+    /// Prepares the takeover by zeroing the capacity in the attached programs' `flow_config`. That
+    /// map is not pinned, so no later agent inherits a frozen table if this one is killed.
+    pub(super) fn freeze(&self, new: &FlowTable, pins: &Path) -> io::Result<()> {
+        let ids = map_ids(&attached_program_ids(pins)).into_iter();
+        let maps = ids.filter_map(|it| MapHandle::from_map_id(it).ok());
+        for map in maps.filter(|it| it.name() == "flow_config") {
+            let key = 0_u32.to_ne_bytes();
+            if let Some(mut config) = map.lookup(&key, MapFlags::ANY).map_err(io::Error::other)? {
+                // Every release has the capacity first.
+                config[..size_of::<u32>()].fill(0);
+                (map.update(&key, &config, MapFlags::ANY)).map_err(io::Error::other)?;
+            }
+        }
         self.copy_to(new, false)
     }
 

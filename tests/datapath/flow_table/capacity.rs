@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
+use serde_json::Value;
 use viaduct_api::flows::Flows;
+use viaduct_router::attached_program_ids;
 
 use super::{Cluster, PORT, Pair, SERVICES, TIMEOUT, bpftool};
 use crate::common::Transport::{Tcp, Udp};
@@ -158,5 +160,59 @@ fn a_reused_port_reaches_its_backend_on_the_fast_path() {
         });
         query();
         forwarded() == before
+    });
+}
+
+/// An agent that is killed during a resize leaves the old maps pinned, also for an older release.
+#[test]
+fn resizing_freezes_the_old_programs_but_not_their_pinned_maps() {
+    let mut cluster = Cluster::start(None);
+    let pin = |name: &str| cluster.table_pin(1).with_file_name(name);
+    let (usage, config) = (pin("hooks-map-old-usage"), pin("hooks-map-old-config"));
+    std::fs::hard_link(pin("hooks-map-flow_usage-3"), &usage).unwrap();
+    let run = |args: String| {
+        cluster.0.nodes[0]
+            .namespace
+            .run(&format!("bpftool -j {args}"))
+    };
+    let programs =
+        (cluster.0.nodes[0].namespace).enter(|| attached_program_ids(usage.parent().unwrap()));
+    let program: Value = decode(&run(format!("prog show id {}", programs[0])));
+    let mut maps = program["map_ids"].as_array().unwrap().iter();
+    let id = maps.find(|it| run(format!("map show id {it}")).contains("flow_config"));
+    run(format!("map pin id {} {}", id.unwrap(), config.display()));
+
+    Cluster::resize(&mut cluster.0.agents[..1], 1024);
+    let [usage, config] =
+        [usage, config].map(|it| bpftool("dump", &it)[0]["formatted"]["value"].take());
+    assert!(usage["entries"].as_u64().unwrap() < 1024);
+    assert_eq!(config["capacity"], 0);
+}
+
+#[test]
+fn evicted_queries_make_room_in_a_crowded_conntrack_table() {
+    let cluster = Cluster::start_with(None, &[("VIADUCT_TEST_MAP_ENTRIES", "1024")]);
+    let ([client, _, _, far], node) = (&cluster.0.pods, &cluster.0.nodes[0].namespace);
+    let _server = far.namespace.serve("server", &[PORT]);
+    node.run("sysctl -w net.netfilter.nf_conntrack_udp_timeout=900");
+    let size: usize = decode(&node.run("sysctl -n net.netfilter.nf_conntrack_max"));
+    node.enter(|| {
+        for from in (40_000_u16..).take(size * 4 / 5 / 1000) {
+            let socket = UdpSocket::bind(("127.0.0.1", from)).unwrap();
+            for to in 20_000..21_000 {
+                socket.send_to(b"x", ("127.0.0.1", to)).unwrap();
+            }
+        }
+    });
+    // The agent reads the new timeout meanwhile, so no entry expires by itself.
+    sleep(STREAM_TIME);
+    let (service, mut ports) = (socket_address(SERVICES[1][0], PORT), 10_000_u16..);
+    wait_for("fewer entries than queries", || {
+        for port in ports.by_ref().take(100) {
+            let mut flow = client.namespace.flow(Udp, service, port).unwrap();
+            flow.exchange([SMALL; 2], TIMEOUT).expect("a reply");
+        }
+        let entries = node.run(&format!("conntrack -L -p udp -d {}", service.ip()));
+        entries.lines().count() + 100 < usize::from(ports.start - 10_000)
     });
 }

@@ -16,7 +16,6 @@ use std::sync::atomic::Ordering;
 use std::{fs, io};
 
 use aya::maps::MapInfo;
-use aya::programs::ProgramInfo;
 use ipnet::IpNet;
 use libbpf_rs::libbpf_sys::{BPF_F_NO_PREALLOC, bpf_map_create_opts};
 use libbpf_rs::{MapHandle, MapType};
@@ -30,7 +29,7 @@ use super::flow_table::{self, FlowOperation, FlowTable};
 use super::maps::BpfMap;
 use super::nodeport::{fold, mix};
 use crate::error::RouterError;
-use crate::pins::{HOOK_MAP, attached_program_ids};
+use crate::pins::{HOOK_MAP, attached_program_ids, map_ids};
 
 const TCP: u8 = Protocol::Tcp.number();
 /// The maps `translated_NAME`. The second one also holds SCTP.
@@ -56,13 +55,8 @@ fn pin(pins: &Path, name: &str) -> PathBuf {
 pub(super) fn prepare_upgrade(pins: &Path) -> bool {
     let paths = flow_table::pin_paths(pins);
     let attached = attached_program_ids(pins);
-    let is_in_use = MapInfo::from_pin(&paths[0]).is_ok_and(|table| {
-        let programs = aya::programs::loaded_programs().filter_map(Result::ok);
-        let maps = |it: ProgramInfo| it.map_ids().ok().flatten().unwrap_or_default();
-        (programs.filter(|it| attached.contains(&it.id())))
-            .flat_map(maps)
-            .any(|it| it == table.id())
-    });
+    let is_in_use =
+        MapInfo::from_pin(&paths[0]).is_ok_and(|it| map_ids(&attached).contains(&it.id()));
     if !is_in_use {
         for path in paths {
             let _ = fs::remove_file(path);
@@ -110,7 +104,9 @@ impl BpfDatapath {
         // The second pass finds the connections that opened during the first, and the same errors.
         let _ = self.import_connections(namespaces, cluster);
         let old = self.old_flows.take();
-        let frozen = old.as_ref().map_or(Ok(()), |it| it.freeze(&self.flows));
+        let frozen = old
+            .as_ref()
+            .map_or(Ok(()), |it| it.freeze(&self.flows, &self.pins));
         let mut failed = self.take_over();
         let retired = old.map_or(Ok(()), |it| it.retire(&self.flows, &self.pins));
         if let Err(error) = frozen.and(retired) {
