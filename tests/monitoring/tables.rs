@@ -13,7 +13,7 @@ const SERVICE_IP: &str = "10.96.0.1";
 
 fn start() -> Topology<2, 1> {
     let setup = AgentSetup {
-        more: &format!("services = true\n{METRICS_CONFIG}"),
+        more: &format!("services = true\nbalancing = 'least-connections'\n{METRICS_CONFIG}"),
         hooks: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     };
@@ -81,7 +81,7 @@ fn gauges_follow_maps_and_a_full_affinity_map_drops_nothing() {
          spec: {{clusterIP: {SERVICE_IP}, sessionAffinity: ClientIP, ports: {ports}}}\n"
     );
     let slices = bed.slices("web", ports, &[web.backend()]);
-    bed.manifest("web.yaml", &(service + &slices));
+    bed.manifest("web.yaml", &format!("{service}{slices}"));
     let _server = web.namespace.serve("web", &[80]);
     wait_for("the Service", || {
         busy.namespace.gets_reply(Tcp, SERVICE_IP, 80)
@@ -110,6 +110,11 @@ fn gauges_follow_maps_and_a_full_affinity_map_drops_nothing() {
             busy.namespace.gets_reply(Tcp, SERVICE_IP, 80)
                 && gauge(agent, "entries", "bpf/socket_lb/clients") == Some(1)
         });
+        await_entries("bpf/socket_lb/connections", 1);
+    }
+    if kernel_version() >= [6, 6] {
+        bed.manifest("web.yaml", &(service.replace("ClientIP", "None") + &slices));
+        await_entries("bpf/udp_backoffs", 0);
     }
     wait_for("a flow", || gauge(agent, "entries", "flow_list") > Some(0));
 }

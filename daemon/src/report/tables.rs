@@ -59,7 +59,7 @@ impl TableSample {
     /// Takes a sample, and omits the tables that cannot be read.
     pub(crate) async fn take(flows: Option<FlowsHandle>, agent: &AgentStatus) -> Self {
         let caches = spawn_blocking(move || {
-            MapGauge::count_lru_maps();
+            MapGauge::count_entries();
             flows.iter().flat_map(FlowsHandle::usage).collect()
         });
         let mut tables: Vec<_> = caches.await.unwrap_or_default();

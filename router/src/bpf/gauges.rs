@@ -3,13 +3,13 @@
 //! The maps have several owners on several threads, so each gauge registers itself in one list for
 //! the process, and leaves it when it is dropped.
 
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{io, ptr};
 
 use aya::Ebpf;
-use aya::maps::Map;
+use aya::maps::{Map, MapData, MapType};
 use libbpf_rs::libbpf_sys::bpf_map_lookup_batch;
 
 use crate::sys::check;
@@ -34,7 +34,7 @@ pub struct MapGauge {
     /// The maximum number of entries.
     pub capacity: usize,
     entries: AtomicUsize,
-    lru: Option<LruMap>,
+    counted: Option<CountedMap>,
 }
 
 impl MapGauge {
@@ -49,23 +49,34 @@ impl MapGauge {
             let Map::LruHashMap(map) = map else {
                 return None;
             };
-            let info = map.info().ok()?;
-            let lru = LruMap {
-                fd: map.fd().as_fd().try_clone_to_owned().ok()?,
-                sizes: [info.key_size(), info.value_size()],
-            };
-            let (name, capacity) = (format!("{prefix}/{name}"), info.max_entries() as usize);
-            Some(Self::register(name, capacity, Some(lru)))
+            Self::counted(&format!("{prefix}/{name}"), map.fd().as_fd())
         });
         gauges.collect()
     }
 
-    fn register(name: String, capacity: usize, lru: Option<LruMap>) -> Arc<Self> {
+    /// Registers a gauge for a hash map to which only the programs add.
+    pub(super) fn counted(name: &str, fd: BorrowedFd<'_>) -> Option<Arc<Self>> {
+        let own_fd = || fd.try_clone_to_owned().ok();
+        let info = MapData::from_fd(own_fd()?).ok()?.info().ok()?;
+        let map = CountedMap {
+            fd: own_fd()?,
+            sizes: [info.key_size(), info.value_size()],
+            is_lru: match info.map_type().ok()? {
+                MapType::LruHash => true,
+                MapType::Hash => false,
+                _ => return None,
+            },
+        };
+        let capacity = info.max_entries() as usize;
+        Some(Self::register(name.to_owned(), capacity, Some(map)))
+    }
+
+    fn register(name: String, capacity: usize, counted: Option<CountedMap>) -> Arc<Self> {
         let gauge = Arc::new(Self {
             name,
             capacity,
             entries: AtomicUsize::new(0),
-            lru,
+            counted,
         });
         let mut all = gauges();
         all.retain(|it| it.strong_count() > 0);
@@ -78,10 +89,10 @@ impl MapGauge {
         gauges().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Counts the entries of the LRU maps, which only the programs write. Blocks while it reads them.
-    pub fn count_lru_maps() {
+    /// Counts the entries of the maps to which only the programs add. Blocks while it reads them.
+    pub fn count_entries() {
         for gauge in Self::all() {
-            if let Some(Ok(entries)) = gauge.lru.as_ref().map(LruMap::count) {
+            if let Some(Ok(entries)) = gauge.counted.as_ref().map(CountedMap::count) {
                 gauge.set(entries);
             }
         }
@@ -99,18 +110,19 @@ impl MapGauge {
 
     /// Returns whether a new entry evicts the least recently used one.
     pub const fn is_lru(&self) -> bool {
-        self.lru.is_some()
+        matches!(self.counted, Some(CountedMap { is_lru: true, .. }))
     }
 }
 
 #[derive(Debug)]
-struct LruMap {
+struct CountedMap {
+    is_lru: bool,
     fd: OwnedFd,
     /// The sizes of a key and of a value.
     sizes: [u32; 2],
 }
 
-impl LruMap {
+impl CountedMap {
     /// Counts the entries. A batch lookup does not mark them as used.
     fn count(&self) -> io::Result<usize> {
         let [mut keys, mut values] = self.sizes.map(|it| vec![0_u8; (it * BATCH_SIZE) as usize]);

@@ -7,6 +7,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use aya::maps::Map;
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
 use aya::{Ebpf, EbpfLoader};
@@ -196,8 +197,12 @@ impl SocketPrograms {
             };
             result.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;
         }
+        let mut gauges = MapGauge::of_lru_maps(&ebpf, "socket_lb");
+        if balance && let Some(Map::HashMap(map)) = ebpf.map("connections") {
+            gauges.extend(MapGauge::counted("socket_lb/connections", map.fd().as_fd()));
+        }
         Ok(Self {
-            _gauges: MapGauge::of_lru_maps(&ebpf, "socket_lb"),
+            _gauges: gauges,
             frontends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/frontends")?,
             backends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/backends")?,
             members: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/members")?,

@@ -11,6 +11,7 @@ use viaduct_ir::{FastPathBackends, Frontend, Protocol};
 
 use super::backend_slots::BackendSlots;
 use super::flow_timeouts::conntrack_sysctl;
+use super::gauges::{LruGauges, MapGauge};
 use super::libbpf::SharedMaps;
 use super::maps::{MirroredArray, RepairMap};
 use super::{BpfDatapath, failed, has_btf, kernel_at_least};
@@ -77,7 +78,8 @@ pub(super) fn is_supported() -> bool {
 pub(super) struct UdpFlows {
     /// `None` if the kernel is too old, and after the one attempt to load the program.
     shared_maps: Option<SharedMaps>,
-    is_loaded: bool,
+    /// `None` until the program is loaded.
+    gauges: Option<LruGauges>,
     /// Whether nftables has the same Services.
     services_are_current: bool,
     /// `None` while the fast path opens no flows.
@@ -93,7 +95,7 @@ impl UdpFlows {
         Ok(Self {
             shared_maps: (shared_maps.transpose())
                 .map_err(failed("cannot load the BPF programs"))?,
-            is_loaded: false,
+            gauges: None,
             services_are_current: false,
             limits: None,
             config: MirroredArray::from_ebpf(ebpf, "udp_config")?,
@@ -104,8 +106,9 @@ impl UdpFlows {
     /// Loads and attaches the program, if the kernel is new enough. Only the first call tries.
     pub(super) fn start(&mut self, ebpf: &Ebpf) -> Result<(), RouterError> {
         if let Some(maps) = self.shared_maps.take() {
-            attach(&maps, ebpf).map_err(failed("cannot load the program for UDP flows"))?;
-            self.is_loaded = true;
+            let gauges =
+                attach(&maps, ebpf).map_err(failed("cannot load the program for UDP flows"))?;
+            self.gauges = Some(gauges);
             self.repair();
         }
         Ok(())
@@ -125,7 +128,7 @@ impl UdpFlows {
     /// Rereads the sysctls, and repairs the maps. Returns the number of entries restored.
     pub(super) fn repair(&mut self) -> usize {
         let repaired = self.config.repair() + self.services.map.repair();
-        if self.is_loaded {
+        if self.gauges.is_some() {
             self.limits = UdpConfig::from_sysctls();
         }
         self.write_config();
@@ -141,7 +144,7 @@ impl UdpFlows {
     }
 }
 
-fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<(), String> {
+fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<LruGauges, String> {
     let elf = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/udp_flows.bpf.o"));
     let object = maps.load(elf, |object| {
         (object.maps_mut())
@@ -163,7 +166,9 @@ fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<(), String> {
         );
         written.map_err(|e| e.to_string())?;
     }
-    Ok(())
+    let gauge =
+        |name: &str| MapGauge::counted(name, object.maps().find(|it| it.name() == name)?.as_fd());
+    Ok(OWN_MAPS.into_iter().filter_map(gauge).collect())
 }
 
 impl BpfDatapath {
