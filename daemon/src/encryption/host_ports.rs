@@ -1,7 +1,8 @@
 //! The hostPorts that no Pod object declares, such as podman's. A node advertises them beside its
 //! key, so that the other nodes encrypt their packets for them.
 //!
-//! A range of ports is written as `tcp-8080-8089`. Readers skip any other text.
+//! Version 1 writes a range of ports as `tcp-8080-8089`. Readers skip any other text, so a later
+//! version needs only another prefix.
 
 use std::collections::BTreeSet;
 

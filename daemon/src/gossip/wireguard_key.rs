@@ -63,19 +63,20 @@ mod tests {
         let key = PublicKey(std::array::from_fn(|at| {
             u8::try_from(at * 8).expect("small")
         }));
-        let ranges = ["tcp-80-81", "sctp-65535-65535"].map(str::to_owned);
+        let fixture = include_str!("../../../tests/compat/version-1.host-ports").lines();
+        let (ranges, addresses): (Vec<_>, Vec<_>) = fixture
+            .map(|it| it.split_once(' ').expect("two columns"))
+            .unzip();
         let network = encode(Advertisement {
             key,
-            host_ports: ranges.to_vec(),
+            host_ports: ranges.iter().copied().map(str::to_owned).collect(),
         });
         // Other releases read this format.
         let name = "aaebagbafaydqqcikbmga2dqpcaireeyuculbogazdinryhi6d4a";
         assert_eq!((network.vni, &*network.delegated[0].to), (16_777_214, name));
         assert!(viaduct_gossip::is_valid_node_name(name));
-        assert_eq!(
-            network.moved[0].to_string(),
-            "7463:702d:3830:2d38:3120:2020:2020:2020/128"
-        );
+        let moved: Vec<_> = network.moved.iter().map(ToString::to_string).collect();
+        assert_eq!(moved, addresses);
         assert_eq!(host_ports(std::slice::from_ref(&network)), ranges);
         assert_eq!(decode(&[network]), Some(key));
     }
