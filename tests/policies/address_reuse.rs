@@ -144,3 +144,26 @@ fn a_new_pod_inherits_nothing_with_its_address() {
         });
     }
 }
+
+/// The server's packets keep the ended flow's entry alive, while no policy denies them.
+#[test]
+fn a_new_pod_is_not_the_client_of_an_ended_flow() {
+    let cluster = Topology::nat_with(&AgentSetup {
+        more: &format!("{SERVICES}policies = true\n"),
+        ..AgentSetup::default()
+    });
+    let ([app, _, far], node) = (&cluster.pods, &cluster.nodes[0]);
+    let server = socket(&far.namespace, 8080);
+    let flow = Subscription::open(&app.namespace, (&far.v4(), 8080), &server);
+    // A sweep would remove the entry within seconds.
+    let _sweeper = cluster.agents[0].stall_thread("flows");
+    (node.namespace).run(&format!("ip link delete {}", app.interface));
+    app.plug(node);
+    let route = format!("ip route show {}", app.v4());
+    wait_for("the new pod", || {
+        flow.delivers(1) && !node.namespace.run(&route).is_empty()
+    });
+    wait_for("a datagram", || flow.delivers(2));
+    cluster.allow_only_port(8080);
+    wait_for("the denial", || (3..9).all(|tag| !flow.delivers(tag)));
+}

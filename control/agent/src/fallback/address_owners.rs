@@ -48,6 +48,8 @@ pub(super) struct AddressOwners {
     /// The running deletion and its IPs. It returns the earliest time for the next one, unless it fails.
     deletion: Option<(JoinHandle<Option<Instant>>, BTreeSet<IpAddr>)>,
     paused_until: Option<Instant>,
+    /// The reused IPs whose old state could not be deleted.
+    inherited: BTreeSet<IpAddr>,
 }
 
 impl AddressOwners {
@@ -91,10 +93,28 @@ impl AddressOwners {
             if let Some((task, _)) = self.deletion.take() {
                 task.abort();
             }
-            state.delete(self.ended()).await;
-            self.ifindexes.retain(|_, index| *index != ENDED);
+            let ended = self.ended();
+            if state.delete(&ended).await || state.delete(&ended).await {
+                self.ifindexes.retain(|_, index| *index != ENDED);
+                self.inherited.retain(|it| !ended.contains(it));
+            } else {
+                // A later attempt would end the new pods' flows, so only the unused IPs get one.
+                let in_use = pods.iter().flat_map(|it| &it.addresses);
+                for address in in_use.filter(|it| ended.contains(*it)) {
+                    self.ifindexes.remove(address);
+                    self.inherited.insert(*address);
+                }
+            }
             self.record(pods, links);
         }
+        self.inherited.retain(|it| self.ifindexes.contains_key(it));
+    }
+
+    /// Returns a message for each pod that may have its predecessor's state.
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        self.inherited
+            .iter()
+            .map(|it| format!("the pod at {it} may receive a deleted pod's flows; recreate it"))
     }
 
     /// Adds new IPs, and marks those of ended pods. Returns whether a pod needs one of the latter.
@@ -142,9 +162,9 @@ impl AddressOwners {
         }
         let (ended, began) = (self.ended(), Instant::now());
         if !ended.is_empty() && self.deletion.is_none() && self.paused_until <= Some(began) {
-            let deleted = state.delete(ended.clone());
+            let pods = ended.clone();
             let task = tokio::spawn(async move {
-                (deleted.await).then(|| Instant::now() + began.elapsed() * PAUSE_FACTOR)
+                (state.delete(&pods).await).then(|| Instant::now() + began.elapsed() * PAUSE_FACTOR)
             });
             self.deletion = Some((task, ended));
         }
@@ -169,7 +189,7 @@ impl PodState {
     }
 
     /// Returns whether all of the pods' state is deleted.
-    async fn delete(self, pods: BTreeSet<IpAddr>) -> bool {
+    async fn delete(&self, pods: &BTreeSet<IpAddr>) -> bool {
         let mut ids = BTreeSet::new();
         let conntrack = retain_conntrack_entries(|entry| {
             let is_stale = pods.contains(&entry.client) || pods.contains(&entry.server);
@@ -177,9 +197,9 @@ impl PodState {
             !is_stale
         })
         .await;
-        let flows = self.flows.iter().try_for_each(|it| it.forget(&pods));
-        let quota = quota_samples::forget(&self.sets, &pods, &ids).await;
-        let sets = quota.and(self.delete_affinity(&pods).await);
+        let flows = self.flows.iter().try_for_each(|it| it.forget(pods));
+        let quota = quota_samples::forget(&self.sets, pods, &ids).await;
+        let sets = quota.and(self.delete_affinity(pods).await);
         if let Err(error) = conntrack.and(flows).and(sets.map_err(io::Error::other)) {
             warn!(%error, ?pods, "cannot delete the flows of deleted pods; new pods may inherit them");
             return false;

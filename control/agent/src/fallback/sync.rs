@@ -104,6 +104,7 @@ impl Fallback {
         self.sysctls.update_links(numbers);
         let (mut problems, v6) = self.sync_sysctls(options, network, &links, &all_names, &pods);
         self.overlaps.start_if_due(options);
+        problems.extend(self.owners.problems());
         problems.extend((unfit.iter().chain(&unfit_clients)).map(ToString::to_string));
         let small = ipv6_mtu_problem(&planned);
         let device_v6 = small.is_none();
