@@ -146,15 +146,15 @@ impl PacketSource {
     }
 }
 
-/// Calls `send` until `stop` is set. `interval` is the gap between packets in 1/256 ns, or 0 for
-/// full speed. `send` takes the number of packets that are due and the time, and returns the
+/// Calls `transmit` until `stop` is set. `interval` is the gap between packets in 1/256 ns, or 0 for
+/// full speed. `transmit` takes the number of packets that are due and the time, and returns the
 /// packets and bytes that it has sent.
 pub(crate) fn pace(
     interval: u64,
     sleepy: bool,
     stop: &AtomicBool,
     sent: &SendCounters,
-    mut send: impl FnMut(usize, u64) -> (usize, usize),
+    mut transmit: impl FnMut(usize, u64) -> (usize, usize),
 ) {
     // A sleeping generator may oversleep, so allow it a larger backlog.
     let batches = if sleepy { SLEEPY_BATCHES } else { 1 };
@@ -167,7 +167,7 @@ pub(crate) fn pace(
         let due = (time << 8).saturating_sub(next).checked_div(interval);
         let count = due.map_or(u64::MAX, |due| due.min(BATCH as u64));
         next += count * interval;
-        let (packets, bytes) = send(usize::try_from(count).unwrap_or(usize::MAX), time);
+        let (packets, bytes) = transmit(usize::try_from(count).unwrap_or(usize::MAX), time);
         if packets == 0 {
             if sleepy {
                 std::thread::sleep(pause(interval));

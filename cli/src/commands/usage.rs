@@ -111,10 +111,10 @@ fn ignored_flags(path: &[&str], flags: Flags<'_>) -> Vec<(&'static str, &'static
         ["pktgen"] => {
             let receiver = ["receive_netns", "receive_hook"];
             rule(!flags.has("receive"), &receiver, "without --receive");
-            let [sends, receives] = ["engine", "receive_hook"].map(|id| flags.value(id) == "memif");
+            let [sends, reads] = ["engine", "receive_hook"].map(|id| flags.value(id) == "memif");
             rule(!sends, &["send_socket"], "without --engine memif");
-            rule(!receives, &["receive_socket"], "with this --receive-hook");
-            rule(!sends && !receives, &["queues"], "without memif");
+            rule(!reads, &["receive_socket"], "with this --receive-hook");
+            rule(!sends && !reads, &["queues"], "without memif");
             let tunnel = ["tunnel_port", "vni"];
             rule(!flags.has("tunnel"), &tunnel, "without --tunnel");
             let once = flags.value("what") == "run";

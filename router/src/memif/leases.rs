@@ -76,7 +76,7 @@ pub(crate) struct Leases {
     ifindex: u32,
     /// For each slot, a byte of its flow's hash, or 0 if it is free.
     tags: Box<[[u8; WAYS]]>,
-    leases: Box<[Lease]>,
+    slots: Box<[Lease]>,
     nat: Box<[[u8; ADMISSION_HEADER_LEN]]>,
     used: usize,
     seeds: [u64; 4],
@@ -103,7 +103,7 @@ impl Leases {
             port: pod.port,
             ifindex: pod.ifindex,
             tags: sys::zeroed_on_demand(SETS),
-            leases: sys::zeroed_on_demand(SETS * WAYS),
+            slots: sys::zeroed_on_demand(SETS * WAYS),
             nat: sys::zeroed_on_demand(SETS * WAYS),
             used: 0,
             seeds: [0, 1, 2, 3].map(|n: u8| random.hash_one(n)),
@@ -138,7 +138,7 @@ impl Leases {
         for slot in (last as usize * SWEEP_RATE * WAYS..).take(sets * WAYS) {
             let slot = slot % (SETS * WAYS);
             if self.tags.as_flattened().get(slot) != Some(&0)
-                && self.leases.get(slot).is_some_and(|it| it.has_expired(now))
+                && self.slots.get(slot).is_some_and(|it| it.has_expired(now))
             {
                 self.free(slot);
             }
@@ -172,7 +172,7 @@ impl Leases {
             Some(set * WAYS + first_match(*self.tags.get(set)?, tag)? as usize)
         });
         let slot = slot.unwrap_or(0);
-        prefetch(self.leases.as_ptr().wrapping_add(slot).cast());
+        prefetch(self.slots.as_ptr().wrapping_add(slot).cast());
         LeaseLookup(slot)
     }
 
@@ -204,7 +204,7 @@ impl Leases {
     /// Counts a packet and returns its grant, if the lease in `slot` covers it.
     #[inline]
     fn charge(&mut self, slot: usize, packet: &PlainPacket) -> Option<u8> {
-        let lease = self.leases.get_mut(slot)?;
+        let lease = self.slots.get_mut(slot)?;
         if !lease.flow.equals(&packet.flow)
             || lease.generation != self.generation
             || lease.has_expired(self.now)
@@ -225,7 +225,7 @@ impl Leases {
         let (set, tag) = self.set_and_tag(&packet.flow);
         let mut slots = (set * WAYS..).zip(*self.tags.get(set)?);
         let has_flow = |slot: usize| {
-            self.leases
+            self.slots
                 .get(slot)
                 .is_some_and(|it| it.flow.equals(&packet.flow))
         };
@@ -248,11 +248,11 @@ impl Leases {
                 .map_or(set * WAYS + self.requests % WAYS, |it| it.0);
             self.free(slot);
             *self.tags.as_flattened_mut().get_mut(slot)? = tag;
-            self.leases.get_mut(slot)?.flow = packet.flow;
+            self.slots.get_mut(slot)?.flow = packet.flow;
             self.used += 1;
             slot
         };
-        let lease = *self.leases.get(slot)?;
+        let lease = *self.slots.get(slot)?;
         let is_current = lease.generation == self.generation;
         let is_due = lease.refusals.is_power_of_two() || lease.refusals.is_multiple_of(MAX_BACKOFF);
         let grant = if is_due || !is_current {
@@ -261,7 +261,7 @@ impl Leases {
             0
         };
         let max_len = packet.len.max(if is_current { lease.max_len } else { 0 });
-        *self.leases.get_mut(slot)? = Lease {
+        *self.slots.get_mut(slot)? = Lease {
             flow: packet.flow,
             bytes: 0,
             packets: 0,
@@ -280,7 +280,7 @@ impl Leases {
 
     /// Reports a slot's packets. Unless `len` is 0, also requests a lease for one more.
     fn request(&mut self, slot: usize, len: u16) -> Option<u8> {
-        let lease = self.leases.get(slot)?;
+        let lease = self.slots.get(slot)?;
         let (protocol, vni) = lease.flow.protocol_and_vni();
         let mut request = LeaseRequest {
             addresses: lease.flow.addresses,
@@ -304,10 +304,10 @@ impl Leases {
 
     fn free(&mut self, slot: usize) -> Option<()> {
         if std::mem::take(self.tags.as_flattened_mut().get_mut(slot)?) != 0 {
-            if self.leases.get(slot)?.packets > 0 {
+            if self.slots.get(slot)?.packets > 0 {
                 self.request(slot, 0);
             }
-            self.leases.get_mut(slot)?.zero();
+            self.slots.get_mut(slot)?.zero();
             self.used -= 1;
         }
         Some(())

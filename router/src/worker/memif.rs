@@ -179,7 +179,7 @@ impl MemifLinks {
         }
         for (packet, lookup) in &mut self.copied {
             io.edit(packet, |frame| {
-                *lookup = link.leases.look_up(frame.packet())
+                *lookup = link.leases.look_up(frame.packet());
             });
         }
         Some(count)

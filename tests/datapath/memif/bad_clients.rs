@@ -136,11 +136,11 @@ impl Scene {
         refuse("bad-region", |it| it.seals = SealFlags::empty());
         refuse("bad-region", |it| it.file_len /= 2);
         refuse("over-budget", |it| {
-            (it.file_len, it.region_len) = (65 << 20, 65 << 20)
+            (it.file_len, it.region_len) = (65 << 20, 65 << 20);
         });
         refuse("bad-ring", |it| it.rx_offset = REGION_LEN - 128);
         refuse("bad-ring", |it| {
-            it.rx_interrupt = std::io::pipe().unwrap().1.into()
+            it.rx_interrupt = std::io::pipe().unwrap().1.into();
         });
     }
 

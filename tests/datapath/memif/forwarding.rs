@@ -96,11 +96,11 @@ fn check_queues(rig: &Rig) {
     let receiver = bind(&far.namespace, &far.v4(), unused_port());
     for (port, worker) in (4998..).zip(workers) {
         let sender = bind(&rig.apps[0].namespace, &app.v4(), port);
-        let received = || rig.agent().status().workers[worker].rx_packets;
+        let count = || rig.agent().status().workers[worker].rx_packets;
         wait_for(&format!("worker {worker} to read its ring"), || {
-            let before = received();
+            let before = count();
             (0..20).for_each(|_| deliver(&sender, &receiver, b"x"));
-            received() >= before + 20
+            count() >= before + 20
         });
     }
 }
