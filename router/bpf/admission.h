@@ -87,7 +87,7 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 	if (route.type != ROUTE_REMOTE || !route.in_cluster || scratch->xsk.src_id == UNDERLAY_PORT ||
 	    admission == ADMIT_REVERSE_NAT)
 		return ADMIT_NONE;
-	if (admission == ADMIT_PLAIN && !scratch->flow.flags)
+	if (admission == ADMIT_PLAIN && !scratch->flow.flags && !from_memif)
 		return ADMIT_PLAIN;
 	port = lookup_port(UNDERLAY_PORT).port;
 	if (!port || !fits_path(&scratch->pkt, route.id) ||

@@ -61,7 +61,7 @@ impl FlowCacheKey {
     /// Extracts the flow cache key from a frame. Returns `None` if the frame is too short, or if it
     /// is encapsulated and its outer headers are not unfragmented UDP over IPv4.
     #[inline(always)]
-    pub(super) fn read<S: IngressSide>(packet: &[u8], ingress: PortId) -> Option<Self> {
+    pub(crate) fn read<S: IngressSide>(packet: &[u8], ingress: PortId) -> Option<Self> {
         if !S::UNDERLAY {
             return Some(Self::new(packet.first_chunk()?, 0, u64::from(ingress.0)));
         }
@@ -151,7 +151,7 @@ pub(crate) fn words_equal<const N: usize>(one: &[u64; N], other: &[u64; N]) -> b
 
 /// Returns the hash of a frame's flow. `None` if the frame is too short.
 #[inline(always)]
-pub(super) fn hash_frame<S: IngressSide>(packet: &[u8], seeds: [u64; 2]) -> Option<u32> {
+pub(crate) fn hash_frame<S: IngressSide>(packet: &[u8], seeds: [u64; 2]) -> Option<u32> {
     let inner = if S::UNDERLAY {
         packet.get(OUTER..)?
     } else {

@@ -37,7 +37,7 @@ use zerocopy::FromZeros;
 pub(crate) use self::entry::FlowCacheEntry;
 pub(crate) use self::ipv6_entry::Ipv6FlowEntry;
 pub(crate) use self::ipv6_key::{Ipv6FlowKey, has_ipv6, is_ipv6};
-pub(crate) use self::key::{FlowCacheKey, TCP, UDP, read_at, words_equal};
+pub(crate) use self::key::{FlowCacheKey, TCP, UDP, hash_frame, read_at, words_equal};
 use crate::frame::Frame;
 use crate::sys;
 

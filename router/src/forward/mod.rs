@@ -186,7 +186,12 @@ pub fn underlay_pipeline<'a>(
 
 impl<'a, S: IngressSide> Pipeline<'a, S> {
     #[inline(always)]
-    fn new(fib: &'a Fib, state: &'a mut WorkerState, ingress: PortId, tick: Tick) -> Self {
+    pub(crate) fn new(
+        fib: &'a Fib,
+        state: &'a mut WorkerState,
+        ingress: PortId,
+        tick: Tick,
+    ) -> Self {
         state.flows.set_epoch(fib.epoch());
         state.ipv6_flows.set_epoch(fib.epoch());
         Self {

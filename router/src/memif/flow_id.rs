@@ -65,7 +65,7 @@ impl PlainPacket {
     #[expect(clippy::inline_always, reason = "each caller needs only some fields")]
     pub(super) fn parse(frame: &[u8], vni: u32) -> Option<Self> {
         let (&[.., kind_high, kind_low], ip) = frame.split_first_chunk::<ETHERNET>()?;
-        let mapped = |[a, b, c, d]: [u8; 4]| u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]);
+        let mapped = |it| (u64::from(u32::from_le_bytes(it)) << 32 | 0xffff_0000).to_le();
         let (addresses, len, [ttl, protocol], l4) = match [kind_high, kind_low] {
             [8, 0] => {
                 let header = ip.first_chunk::<{ ipv4::HEADER_LEN }>()?;
@@ -115,4 +115,12 @@ impl PlainPacket {
             needs_tracking: changes_state || ttl <= 1,
         })
     }
+}
+
+/// Returns the IP length of a plain IPv4 frame, unless it may change a connection's state.
+#[inline]
+pub(super) fn steady_ipv4_len(frame: &[u8]) -> Option<u16> {
+    let (header, l4) = frame.split_first_chunk::<{ ETHERNET + ipv4::HEADER_LEN }>()?;
+    (header[ETHERNET + ipv4::PROTOCOL] == UDP || l4.get(TCP_FLAGS)? & (ACK | SYN_FIN_RST) == ACK)
+        .then(|| u16::from_be_bytes(read_at(header, ETHERNET + ipv4::TOTAL_LEN)))
 }

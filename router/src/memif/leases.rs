@@ -4,6 +4,9 @@
 //! SYN, FIN or RST, or when a route, policy, Service or capture changes. Its renewal keeps the flow's
 //! entry alive, and reports the packets. The table refuses a renewal whenever the kernel has to see
 //! a packet (`router/bpf/revalidation.h`), which keeps conntrack's entry alive too.
+//!
+//! A lease on an IPv4 flow without NAT also has a *shortcut*: the pipeline's result, in the flow
+//! cache's form, so that a packet needs only this one lookup.
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::panic)]
 
 use std::hash::{BuildHasher, RandomState};
@@ -13,72 +16,105 @@ use viaduct_encap::layout::over_v4;
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-use super::flow_id::{FlowId, PlainPacket};
+use super::flow_id::{FlowId, PlainPacket, steady_ipv4_len};
 use super::port::MemifPort;
 use crate::bpf::{LeaseProgram, LeaseRequest};
-use crate::flow_cache::{WAYS, first_match};
+use crate::flow_cache::{
+    CacheEntry, FlowCacheEntry, FlowCacheKey, ForwardingDecision, IngressSide, WAYS, first_match,
+    hash_frame,
+};
 use crate::forward::{ADMISSION_HEADER_LEN, Admission};
 use crate::frame::Frame;
 use crate::sys;
 use crate::tick::Tick;
-use crate::xsk::prefetch;
+use crate::xsk::{CACHE_LINE, prefetch};
 
+/// The most flows. Further ones take the ordinary path.
+const SLOTS: u16 = 32_768;
 const SETS: usize = 8192;
 /// Times are in units of 2^20 ns, about a millisecond.
 const TIME_SHIFT: u32 = 20;
 /// The shortest lease. Up to 255 is added, to spread the renewals.
 const LEASE_TIME: u32 = 600;
-/// The sets that are swept per unit of time.
-const SWEEP_RATE: usize = 16;
+/// The slots that are swept per unit of time.
+const SWEEP_RATE: usize = 64;
 /// A refused flow asks again with its 2nd, 3rd, 5th, 9th... packet, and at least this often.
 const MAX_BACKOFF: u8 = 64;
 
+/// A shortcut's packet touches only the first three cache lines.
 #[derive(Clone, Copy, Debug, FromZeros)]
-#[repr(C, align(64))]
+#[repr(C)]
 struct Lease {
-    flow: FlowId,
+    shortcut: FlowCacheEntry,
     /// The traffic that the flow table has not counted yet.
     bytes: u64,
     packets: u32,
     expiry: u32,
-    generation: u32,
-    /// The longest IP packet that is known to fit the path. It is 0 if the flow has no lease.
-    max_len: u16,
+    /// As in [`Egress`].
+    ring: u8,
     /// The result of [`LeaseProgram::request`].
     grant: u8,
     refusals: u8,
+    is_used: bool,
+    generation: u32,
+    hash: u32,
+    /// The longest IP packet that is known to fit the path. It is 0 after a refusal.
+    max_len: u16,
+    flow: FlowId,
+    nat: [u8; ADMISSION_HEADER_LEN],
 }
 
 impl Lease {
     const fn has_expired(&self, now: u32) -> bool {
         now.wrapping_sub(self.expiry).cast_signed() >= 0
     }
+
+    #[inline]
+    fn count(&mut self, len: u16) {
+        self.packets += 1;
+        self.bytes += u64::from(len);
+    }
 }
 
-/// The path of a client's packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
-    /// The worker forwards it.
-    Forward(Option<Admission>),
-    /// It takes the ordinary path.
-    Ordinary,
+#[derive(Clone, Copy, Debug, FromZeros)]
+#[repr(align(32))]
+struct Set {
+    /// A byte of each flow's hash, or 0 for a free way.
+    tags: [u8; WAYS],
+    slots: [u16; WAYS],
 }
 
-/// The slot that probably has a packet's lease.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LeaseLookup(usize);
+/// The destination of a shortcut.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Egress {
+    pub(crate) port: PortId,
+    /// The index of the worker's ring to that port's client, or [`Self::NO_RING`].
+    pub(crate) ring: u8,
+}
 
-/// A set-associative table, like the flow cache.
+impl Egress {
+    pub(crate) const NO_RING: u8 = u8::MAX;
+}
+
+/// The permission to forward one packet.
+pub(crate) struct Grant {
+    pub(crate) admission: Option<Admission>,
+    slot: u16,
+    /// The packet's headers as received, if it may get a shortcut.
+    key: Option<FlowCacheKey>,
+}
+
+/// A set-associative index, and slots that are used from the start to save TLB entries.
 #[derive(Debug)]
 pub(crate) struct Leases {
     program: Arc<LeaseProgram>,
     port: PortId,
     ifindex: u32,
-    /// For each slot, a byte of its flow's hash, or 0 if it is free.
-    tags: Box<[[u8; WAYS]]>,
+    sets: Box<[Set]>,
     slots: Box<[Lease]>,
-    nat: Box<[[u8; ADMISSION_HEADER_LEN]]>,
-    used: usize,
+    free: Vec<u16>,
+    /// The number of slots that have ever been used.
+    touched: u16,
     seeds: [u64; 4],
     now: u32,
     /// The time up to which the table has been swept.
@@ -86,6 +122,10 @@ pub(crate) struct Leases {
     /// The last result of [`LeaseProgram::inputs`], and the number of its changes.
     inputs: Option<u32>,
     generation: u32,
+    /// The version of the worker's routes and ports.
+    epoch: u64,
+    /// The generation of the shortcuts, which follows both. It is odd, so no zeroed one has it.
+    stamp: u32,
     /// The number of requests, each of which is a system call.
     pub(crate) requests: usize,
 }
@@ -95,6 +135,21 @@ const fn time(tick: Tick) -> u32 {
     (tick.0 >> TIME_SHIFT) as u32
 }
 
+#[inline]
+fn set_and_tag(hash: u32) -> (usize, u8) {
+    (hash as usize % SETS, ((hash >> 24) as u8).max(1))
+}
+
+/// Returns the pod's frame, and its VNI if it is tunnelled. The pipeline validates outer headers.
+#[inline]
+fn inner_frame<S: IngressSide>(frame: &[u8]) -> Option<(&[u8], u32)> {
+    if !S::UNDERLAY {
+        return Some((frame, 0));
+    }
+    let (&[.., a, b, c, _], inner) = frame.split_first_chunk::<{ over_v4::INNER }>()?;
+    Some((inner, u32::from_be_bytes([0, a, b, c])))
+}
+
 impl Leases {
     pub(super) fn new(program: Arc<LeaseProgram>, pod: &MemifPort) -> Self {
         let random = RandomState::new();
@@ -102,28 +157,33 @@ impl Leases {
             program,
             port: pod.port,
             ifindex: pod.ifindex,
-            tags: sys::zeroed_on_demand(SETS),
-            slots: sys::zeroed_on_demand(SETS * WAYS),
-            nat: sys::zeroed_on_demand(SETS * WAYS),
-            used: 0,
+            sets: sys::zeroed_on_demand(SETS),
+            slots: sys::zeroed_on_demand(SLOTS.into()),
+            free: (0..SLOTS).rev().collect(),
+            touched: 0,
             seeds: [0, 1, 2, 3].map(|n: u8| random.hash_one(n)),
             now: 0,
             swept: 0,
             inputs: None,
             generation: 0,
+            epoch: 0,
+            stamp: 1,
             requests: 0,
         }
     }
 
-    /// Ends all leases if an input of the flow table's decisions has changed.
-    #[inline]
-    pub(crate) fn begin_batch(&mut self, tick: Tick) {
+    /// Ends all leases if an input of the flow table's decisions has changed, and all shortcuts if
+    /// `epoch` has.
+    pub(crate) fn begin_batch(&mut self, tick: Tick, epoch: u64) {
+        let mut has_changed = std::mem::replace(&mut self.epoch, epoch) != epoch;
         if std::mem::replace(&mut self.now, time(tick)) != self.now {
             let inputs = self.program.inputs();
             if std::mem::replace(&mut self.inputs, inputs) != inputs || inputs.is_none() {
                 self.generation = self.generation.wrapping_add(1);
+                has_changed = true;
             }
         }
+        self.stamp = self.stamp.wrapping_add(2 * u32::from(has_changed));
     }
 
     /// Frees expired slots, and reports their packets.
@@ -131,14 +191,20 @@ impl Leases {
     pub(crate) fn sweep(&mut self, tick: Tick) {
         let now = time(tick);
         let last = std::mem::replace(&mut self.swept, now);
-        if last == now || self.used == 0 {
+        if last == now || self.free.len() == self.slots.len() {
             return;
         }
-        let sets = (now.wrapping_sub(last) as usize * SWEEP_RATE).min(SETS);
-        for slot in (last as usize * SWEEP_RATE * WAYS..).take(sets * WAYS) {
-            let slot = slot % (SETS * WAYS);
-            if self.tags.as_flattened().get(slot) != Some(&0)
-                && self.slots.get(slot).is_some_and(|it| it.has_expired(now))
+        let count = (now.wrapping_sub(last) as usize * SWEEP_RATE).min(SLOTS.into());
+        for slot in (0..SLOTS)
+            .cycle()
+            .skip(last as usize * SWEEP_RATE % usize::from(SLOTS))
+            .take(count)
+        {
+            if slot < self.touched
+                && self
+                    .slots
+                    .get(usize::from(slot))
+                    .is_some_and(|it| it.has_expired(now))
             {
                 self.free(slot);
             }
@@ -146,146 +212,163 @@ impl Leases {
     }
 
     #[inline]
-    fn parse(&self, frame: &[u8]) -> Option<PlainPacket> {
-        if self.port != PortId::UNDERLAY {
-            return PlainPacket::parse(frame, 0);
-        }
-        // The pipeline validates the outer headers.
-        let (&[.., a, b, c, _], inner) = frame.split_first_chunk::<{ over_v4::INNER }>()?;
-        PlainPacket::parse(inner, u32::from_be_bytes([0, a, b, c]))
+    fn hash_ipv4<S: IngressSide>(&self, frame: &[u8]) -> Option<u32> {
+        hash_frame::<S>(frame, [self.seeds[0], self.seeds[1]])
     }
 
+    /// Returns the slot that probably has a frame's shortcut, and prefetches it.
     #[inline]
-    fn set_and_tag(&self, flow: &FlowId) -> (usize, u8) {
-        let [.., tag, low, high] = flow.hash(self.seeds).to_le_bytes();
-        (
-            usize::from(u16::from_le_bytes([low, high])) % SETS,
-            tag.max(1),
-        )
+    pub(crate) fn look_up<S: IngressSide>(&self, frame: &[u8]) -> Option<u16> {
+        let (set, tag) = set_and_tag(self.hash_ipv4::<S>(frame)?);
+        let set = self.sets.get(set)?;
+        let slot = *set.slots.get(first_match(set.tags, tag)? as usize)?;
+        let lease = self.slots.as_ptr().wrapping_add(slot.into()).cast::<u8>();
+        (0..3).for_each(|line| prefetch(lease.wrapping_add(line * CACHE_LINE)));
+        Some(slot)
     }
 
-    /// Prefetches a frame's lease.
+    /// Rewrites and counts a frame, if `slot` has its shortcut. Otherwise leaves it unchanged.
     #[inline]
-    pub(crate) fn look_up(&self, frame: &[u8]) -> LeaseLookup {
-        let slot = self.parse(frame).and_then(|packet| {
-            let (set, tag) = self.set_and_tag(&packet.flow);
-            Some(set * WAYS + first_match(*self.tags.get(set)?, tag)? as usize)
-        });
-        let slot = slot.unwrap_or(0);
-        prefetch(self.slots.as_ptr().wrapping_add(slot).cast());
-        LeaseLookup(slot)
-    }
-
-    /// Decides a frame's path. A NAT is written into its headroom, where XDP would leave it.
-    #[inline]
-    pub(crate) fn decide(&mut self, lookup: LeaseLookup, frame: &mut Frame<'_>) -> Decision {
-        let Some(packet) = self.parse(frame.packet()) else {
-            return Decision::Ordinary;
-        };
-        let (slot, grant) = match self.charge(lookup.0, &packet) {
-            Some(grant) => (lookup.0, grant),
-            None => self.renew(frame.packet()).unwrap_or_default(),
-        };
-        match grant {
-            0 => Decision::Ordinary,
-            1 => Decision::Forward(None),
-            2 => Decision::Forward(Some(Admission::Allowed)),
-            _ => match self
-                .nat
-                .get(slot)
-                .and_then(|it| Admission::replay(frame, it))
-            {
-                None => Decision::Ordinary,
-                admission => Decision::Forward(admission),
-            },
-        }
-    }
-
-    /// Counts a packet and returns its grant, if the lease in `slot` covers it.
-    #[inline]
-    fn charge(&mut self, slot: usize, packet: &PlainPacket) -> Option<u8> {
-        let lease = self.slots.get_mut(slot)?;
-        if !lease.flow.equals(&packet.flow)
-            || lease.generation != self.generation
-            || lease.has_expired(self.now)
-            || packet.len > lease.max_len
-            || packet.needs_tracking
-        {
+    pub(crate) fn take_shortcut<S: IngressSide>(
+        &mut self,
+        slot: u16,
+        frame: &mut Frame<'_>,
+    ) -> Option<Egress> {
+        let (lease, packet) = (self.slots.get_mut(usize::from(slot))?, &*frame.packet());
+        let key = FlowCacheKey::read::<S>(packet, self.port)?;
+        if !lease.shortcut.matches(&key, self.stamp) || lease.has_expired(self.now) {
             return None;
         }
-        lease.packets += 1;
-        lease.bytes += u64::from(packet.len);
-        Some(lease.grant)
+        let len = steady_ipv4_len(inner_frame::<S>(packet)?.0)?;
+        let port = lease.shortcut.apply::<S>(frame, &mut 0)?;
+        lease.count(len);
+        Some(Egress {
+            port,
+            ring: lease.ring,
+        })
     }
 
-    /// Returns the slot and the grant of a packet that the lookup has missed.
-    #[inline(never)]
-    fn renew(&mut self, frame: &[u8]) -> Option<(usize, u8)> {
-        let packet = self.parse(frame)?;
-        let (set, tag) = self.set_and_tag(&packet.flow);
-        let mut slots = (set * WAYS..).zip(*self.tags.get(set)?);
-        let has_flow = |slot: usize| {
-            self.slots
-                .get(slot)
-                .is_some_and(|it| it.flow.equals(&packet.flow))
+    /// Stores the result of forwarding a granted packet, which is now `rewritten`.
+    pub(crate) fn learn_shortcut<S: IngressSide>(
+        &mut self,
+        grant: &Grant,
+        egress: PortId,
+        rewritten: &[u8],
+        ring: impl FnOnce() -> u8,
+    ) -> Option<()> {
+        let lease = self.slots.get_mut(usize::from(grant.slot))?;
+        let decision = ForwardingDecision {
+            egress,
+            mtu: lease.max_len,
+            cacheable: true,
         };
-        let found = slots
-            .clone()
-            .find(|it| it.1 == tag && has_flow(it.0))
-            .map(|it| it.0);
+        lease.shortcut = FlowCacheEntry::new::<S>(grant.key?, self.stamp, decision, rewritten)?;
+        lease.ring = ring();
+        Some(())
+    }
+
+    /// Counts a frame under its lease, which it renews if needed. Returns `None` if the frame takes
+    /// the ordinary path. A NAT is written into its headroom, where XDP would leave it.
+    pub(crate) fn admit<S: IngressSide>(&mut self, frame: &mut Frame<'_>) -> Option<Grant> {
+        let bytes = &*frame.packet();
+        let (inner, vni) = inner_frame::<S>(bytes)?;
+        let packet = PlainPacket::parse(inner, vni)?;
+        let (hash, key) = match packet.flow.addresses {
+            [0, ..] => (
+                self.hash_ipv4::<S>(bytes)?,
+                FlowCacheKey::read::<S>(bytes, self.port),
+            ),
+            _ => ((packet.flow.hash(self.seeds) >> 32) as u32, None),
+        };
+        let found = self.find(hash, &packet.flow);
         if packet.needs_tracking {
             self.free(found?);
             return None;
         }
-        let slot = if let Some(slot) = found {
-            if let Some(grant) = self.charge(slot, &packet) {
-                return Some((slot, grant));
-            }
-            slot
+        let slot = found.or_else(|| self.insert(hash, &packet.flow))?;
+        let lease = self.slots.get_mut(usize::from(slot))?;
+        if lease.generation == self.generation
+            && !lease.has_expired(self.now)
+            && packet.len <= lease.max_len
+        {
+            lease.count(packet.len);
         } else {
-            let slot = slots
-                .find(|it| it.1 == 0)
-                .map_or(set * WAYS + self.requests % WAYS, |it| it.0);
-            self.free(slot);
-            *self.tags.as_flattened_mut().get_mut(slot)? = tag;
-            self.slots.get_mut(slot)?.flow = packet.flow;
-            self.used += 1;
-            slot
+            self.renew(slot, packet.len);
+        }
+        let lease = self.slots.get(usize::from(slot))?;
+        let (admission, key) = match lease.grant {
+            0 => return None,
+            1 => (None, key),
+            2 => (Some(Admission::Allowed), key),
+            _ => (Some(Admission::replay(frame, &lease.nat)?), None),
         };
-        let lease = *self.slots.get(slot)?;
-        let is_current = lease.generation == self.generation;
-        let is_due = lease.refusals.is_power_of_two() || lease.refusals.is_multiple_of(MAX_BACKOFF);
-        let grant = if is_due || !is_current {
-            self.request(slot, packet.len)?
-        } else {
-            0
+        Some(Grant {
+            admission,
+            slot,
+            key,
+        })
+    }
+
+    #[inline]
+    fn find(&self, hash: u32, flow: &FlowId) -> Option<u16> {
+        let (set, tag) = set_and_tag(hash);
+        let Set { tags, slots } = self.sets.get(set)?;
+        let has_flow = |slot: u16| {
+            self.slots
+                .get(usize::from(slot))
+                .is_some_and(|it| it.flow.equals(flow))
         };
-        let max_len = packet.len.max(if is_current { lease.max_len } else { 0 });
-        *self.slots.get_mut(slot)? = Lease {
-            flow: packet.flow,
-            bytes: 0,
-            packets: 0,
-            expiry: self.now.wrapping_add(LEASE_TIME + u32::from(tag)),
-            generation: self.generation,
-            max_len: if grant == 0 { 0 } else { max_len },
-            grant,
-            refusals: if grant == 0 {
-                lease.refusals.wrapping_add(1)
-            } else {
-                0
-            },
+        (tags.iter().zip(slots))
+            .find_map(|(it, slot)| (*it == tag && has_flow(*slot)).then_some(*slot))
+    }
+
+    fn insert(&mut self, hash: u32, flow: &FlowId) -> Option<u16> {
+        let (set, tag) = set_and_tag(hash);
+        let Set { tags, slots } = *self.sets.get(set)?;
+        if !tags.contains(&0) {
+            self.free(*slots.get(self.requests % WAYS)?);
+        }
+        let Set { tags, slots } = self.sets.get_mut(set)?;
+        let way = tags.iter_mut().zip(slots).find(|it| *it.0 == 0)?;
+        let slot = self.free.pop()?;
+        (*way.0, *way.1) = (tag, slot);
+        self.touched = self.touched.max(slot + 1);
+        let lease = self.slots.get_mut(usize::from(slot))?;
+        (lease.flow, lease.hash, lease.is_used) = (*flow, hash, true);
+        Some(slot)
+    }
+
+    #[inline(never)]
+    fn renew(&mut self, slot: u16, len: u16) -> Option<()> {
+        let &Lease {
+            generation,
+            refusals,
+            ..
+        } = self.slots.get(usize::from(slot))?;
+        let is_current = generation == self.generation;
+        if !is_current || refusals.is_power_of_two() || refusals.is_multiple_of(MAX_BACKOFF) {
+            self.request(slot, len);
+        }
+        let lease = self.slots.get_mut(usize::from(slot))?;
+        lease.shortcut.zero();
+        lease.expiry = self.now.wrapping_add(LEASE_TIME + (lease.hash >> 24));
+        lease.generation = self.generation;
+        (lease.max_len, lease.refusals) = match lease.grant {
+            0 => (0, refusals.wrapping_add(1)),
+            _ if is_current => (len.max(lease.max_len), 0),
+            _ => (len, 0),
         };
-        Some((slot, grant))
+        Some(())
     }
 
     /// Reports a slot's packets. Unless `len` is 0, also requests a lease for one more.
-    fn request(&mut self, slot: usize, len: u16) -> Option<u8> {
-        let lease = self.slots.get(slot)?;
+    fn request(&mut self, slot: u16, len: u16) -> Option<()> {
+        let lease = self.slots.get_mut(usize::from(slot))?;
         let (protocol, vni) = lease.flow.protocol_and_vni();
         let mut request = LeaseRequest {
             addresses: lease.flow.addresses,
-            bytes: lease.bytes,
-            packets: lease.packets,
+            bytes: std::mem::take(&mut lease.bytes),
+            packets: std::mem::take(&mut lease.packets),
             ifindex: self.ifindex,
             vni,
             ports: lease.flow.ports(),
@@ -295,28 +378,30 @@ impl Leases {
             header: [0; ADMISSION_HEADER_LEN],
         };
         self.requests = self.requests.wrapping_add(1);
-        let grant = self.program.request(&mut request);
-        if grant > 2 {
-            *self.nat.get_mut(slot)? = request.header;
-        }
-        Some(grant)
+        lease.grant = self.program.request(&mut request);
+        lease.nat = request.header;
+        Some(())
     }
 
-    fn free(&mut self, slot: usize) -> Option<()> {
-        if std::mem::take(self.tags.as_flattened_mut().get_mut(slot)?) != 0 {
-            if self.slots.get(slot)?.packets > 0 {
-                self.request(slot, 0);
-            }
-            self.slots.get_mut(slot)?.zero();
-            self.used -= 1;
+    fn free(&mut self, slot: u16) -> Option<()> {
+        let &Lease { packets, hash, .. } =
+            self.slots.get(usize::from(slot)).filter(|it| it.is_used)?;
+        if packets > 0 {
+            self.request(slot, 0);
         }
+        let Set { tags, slots } = self.sets.get_mut(set_and_tag(hash).0)?;
+        (tags.iter_mut().zip(slots))
+            .filter(|it| *it.1 == slot)
+            .for_each(|it| *it.0 = 0);
+        self.slots.get_mut(usize::from(slot))?.zero();
+        self.free.push(slot);
         Some(())
     }
 }
 
 impl Drop for Leases {
     fn drop(&mut self) {
-        for slot in 0..SETS * WAYS {
+        for slot in 0..self.touched {
             self.free(slot);
         }
     }

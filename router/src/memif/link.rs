@@ -181,20 +181,27 @@ impl MemifSender {
     }
 
     /// Copies a frame to its flow's ring.
-    #[inline]
     pub(crate) fn send(&mut self, frame: &mut [u8]) -> Result<(), DropReason> {
-        let queue = if self.rings.len() > 1 {
-            self.select_ring(frame)
-        } else {
-            0
-        };
-        let (ring, _) = self.rings.get_mut(queue).ok_or(DropReason::UnknownPort)?;
-        let [mac @ .., _, _] = self.connection.client_mac.load(Relaxed).to_ne_bytes();
-        if !self.port.is_underlay()
-            && let Some(destination) = frame.first_chunk_mut()
-        {
+        if let Some((mac, destination)) = self.client_mac().zip(frame.first_chunk_mut()) {
             *destination = mac;
         }
+        self.write(self.select_ring(frame), frame)
+    }
+
+    /// Returns the destination MAC that frames get, unless they keep theirs.
+    #[inline]
+    pub(crate) fn client_mac(&self) -> Option<[u8; 6]> {
+        let [mac @ .., _, _] = self.connection.client_mac.load(Relaxed).to_ne_bytes();
+        (!self.port.is_underlay()).then_some(mac)
+    }
+
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "as for the ring")]
+    pub(crate) fn write(&mut self, ring: u8, frame: &[u8]) -> Result<(), DropReason> {
+        let (ring, _) = self
+            .rings
+            .get_mut(usize::from(ring))
+            .ok_or(DropReason::UnknownPort)?;
         if usize::from(ring.available()) < super::ring::MAX_CHAIN {
             self.connection.acquire(ring);
         }
@@ -203,10 +210,12 @@ impl MemifSender {
         Ok(())
     }
 
-    #[inline(never)]
-    fn select_ring(&self, frame: &[u8]) -> usize {
+    pub(crate) fn select_ring(&self, frame: &[u8]) -> u8 {
+        if self.rings.len() == 1 {
+            return 0;
+        }
         let hash = PlainPacket::parse(frame, 0).map_or(0, |it| it.flow.hash([1, 3, 5, 7]));
-        ((hash >> 48) as usize * self.rings.len()) >> 16
+        (((hash >> 48) as usize * self.rings.len()) >> 16).to_le_bytes()[0]
     }
 
     /// Publishes the queued frames, and wakes the client if it sleeps.

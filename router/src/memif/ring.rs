@@ -4,6 +4,10 @@
 //! advances `tail` to return them. The peer may change anything at any time. So a descriptor is
 //! copied before it is checked, and this side's position is never read back.
 #![allow(unsafe_code)]
+#![allow(
+    clippy::inline_always,
+    reason = "a call costs as much as a small packet's copy"
+)]
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::panic)]
 
 use std::sync::Arc;
@@ -23,7 +27,7 @@ const NEXT: u16 = 1;
 /// A ring's flag: the receiver polls.
 const MASK_INTERRUPTS: u16 = 1;
 /// How many slots ahead buffers are prefetched.
-const LOOKAHEAD: u16 = 8;
+const LOOKAHEAD: u16 = 16;
 
 #[repr(C)]
 pub(super) struct Header {
@@ -107,7 +111,7 @@ impl Ring {
     }
 
     /// Returns a slot's buffer and its length, if it is within a region.
-    #[inline]
+    #[inline(always)]
     fn buffer(&self, slot: u16) -> Option<(*mut u8, usize)> {
         let descriptor = self.descriptor(slot);
         let len = descriptor.len.load(Relaxed);
@@ -179,7 +183,7 @@ impl Ring {
     }
 
     /// Prefetches the first `len` bytes of a later buffer. They are in the cache of the peer's CPU.
-    #[inline]
+    #[inline(always)]
     fn look_ahead(&self, len: usize, fetch: impl Fn(*const u8)) {
         let ahead = if len > 4 * CACHE_LINE { 1 } else { LOOKAHEAD };
         if self.available() > ahead
@@ -187,43 +191,56 @@ impl Ring {
         {
             let later = self.descriptor(self.next.wrapping_add(2 * LOOKAHEAD));
             fetch(std::ptr::from_ref(later).cast());
-            let mut at = 0;
-            while at < len {
-                fetch(start.wrapping_add(at));
-                at += CACHE_LINE;
+            for line in 0..2 {
+                if len > line * CACHE_LINE {
+                    fetch(start.wrapping_add(line * CACHE_LINE));
+                }
             }
-        }
-    }
-
-    /// Returns an upper bound of the next packet's length, unless the peer changes it.
-    #[inline]
-    pub(crate) fn len_hint(&self) -> usize {
-        let descriptor = self.descriptor(self.next);
-        match descriptor.flags.load(Relaxed) & NEXT {
-            0 => descriptor.len.load(Relaxed) as usize,
-            _ => usize::MAX,
+            if len > 2 * CACHE_LINE {
+                fetch_rest(start, len, fetch);
+            }
         }
     }
 
     /// Takes the next packet, copies what fits, and returns its whole length. Returns `None` if a
     /// descriptor is invalid, or if the packet does not end.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(&mut self, to: &mut [u8]) -> Option<usize> {
+        let slot = self.next;
+        if slot == self.limit {
+            return None;
+        }
+        if self.descriptor(slot).flags.load(Relaxed) & NEXT != 0 {
+            return self.read_chain(to);
+        }
+        self.read_buffer(to)
+    }
+
+    #[inline(always)]
+    fn read_buffer(&mut self, to: &mut [u8]) -> Option<usize> {
+        let slot = self.next;
+        let len = self.buffer(slot).map(|(start, len)| {
+            let count = len.min(to.len());
+            self.look_ahead(count, prefetch);
+            if count > 0 {
+                // SAFETY: `buffer` has checked the source, and `to` is private memory. If the peer
+                // writes meanwhile, the copy has arbitrary bytes, like any packet.
+                unsafe { start.copy_to_nonoverlapping(to.as_mut_ptr(), count) };
+            }
+            len
+        });
+        self.next = slot.wrapping_add(1);
+        len
+    }
+
+    #[inline(never)]
+    fn read_chain(&mut self, to: &mut [u8]) -> Option<usize> {
         let (mut total, mut is_valid) = (0, true);
         for _ in 0..MAX_CHAIN.min(self.available().into()) {
             let flags = self.descriptor(self.next).flags.load(Relaxed);
-            if let Some((start, len)) = self.buffer(self.next) {
-                let room = to.get_mut(total..).unwrap_or_default();
-                let count = len.min(room.len());
-                self.look_ahead(count, prefetch);
-                // SAFETY: `buffer` has checked the source, and `room` is private memory. If the peer
-                // writes meanwhile, the copy has arbitrary bytes, like any packet.
-                unsafe { start.copy_to_nonoverlapping(room.as_mut_ptr(), count) };
-                total += len;
-            } else {
-                is_valid = false;
-            }
-            self.next = self.next.wrapping_add(1);
+            let len = self.read_buffer(to.get_mut(total..).unwrap_or_default());
+            is_valid &= len.is_some();
+            total += len.unwrap_or(0);
             if flags & NEXT == 0 {
                 return is_valid.then_some(total);
             }
@@ -232,33 +249,56 @@ impl Ring {
     }
 
     /// Copies a packet into the next buffers. After an error, no slot is used.
-    #[inline]
-    pub(super) fn write(&mut self, mut packet: &[u8]) -> Result<(), DropReason> {
+    #[inline(always)]
+    pub(super) fn write(&mut self, packet: &[u8]) -> Result<(), DropReason> {
+        let slot = self.next;
         self.look_ahead(packet.len(), prefetch_for_write);
+        let rest = self.write_buffer(slot, packet)?;
+        if !rest.is_empty() {
+            return self.write_chain(rest);
+        }
+        self.next = slot.wrapping_add(1);
+        Ok(())
+    }
+
+    /// Fills one buffer, and returns the bytes that do not fit.
+    #[inline(always)]
+    fn write_buffer<'a>(&self, slot: u16, packet: &'a [u8]) -> Result<&'a [u8], DropReason> {
+        if slot == self.limit {
+            return Err(DropReason::MemifRingFull);
+        }
+        let descriptor = self.descriptor(slot);
+        let (start, room) = self.buffer(slot).ok_or(DropReason::MemifBadDescriptor)?;
+        let (part, rest) = packet.split_at(room.min(packet.len()));
+        descriptor
+            .len
+            .store(u32::try_from(part.len()).unwrap_or(0), Relaxed);
+        descriptor
+            .flags
+            .store(if rest.is_empty() { 0 } else { NEXT }, Relaxed);
+        // SAFETY: `buffer` has checked the destination, and `part` is private memory.
+        unsafe { start.copy_from_nonoverlapping(part.as_ptr(), part.len()) };
+        Ok(rest)
+    }
+
+    #[inline(never)]
+    fn write_chain(&mut self, mut rest: &[u8]) -> Result<(), DropReason> {
         let mut slot = self.next;
-        for _ in 0..MAX_CHAIN {
-            if slot == self.limit {
-                return Err(DropReason::MemifRingFull);
-            }
-            let (start, room) = self.buffer(slot).ok_or(DropReason::MemifBadDescriptor)?;
-            let (part, rest) = packet.split_at(room.min(packet.len()));
-            // SAFETY: `buffer` has checked the destination, and `part` is private memory.
-            unsafe { start.copy_from_nonoverlapping(part.as_ptr(), part.len()) };
-            let descriptor = self.descriptor(slot);
-            descriptor
-                .len
-                .store(u32::try_from(part.len()).unwrap_or(0), Relaxed);
-            descriptor
-                .flags
-                .store(if rest.is_empty() { 0 } else { NEXT }, Relaxed);
-            (slot, packet) = (slot.wrapping_add(1), rest);
-            if packet.is_empty() {
-                self.next = slot;
+        for _ in 1..MAX_CHAIN {
+            slot = slot.wrapping_add(1);
+            rest = self.write_buffer(slot, rest)?;
+            if rest.is_empty() {
+                self.next = slot.wrapping_add(1);
                 return Ok(());
             }
         }
         Err(DropReason::MemifBadDescriptor)
     }
+}
+
+#[inline(never)]
+fn fetch_rest(start: *const u8, len: usize, fetch: impl Fn(*const u8)) {
+    (2..len.div_ceil(CACHE_LINE)).for_each(|line| fetch(start.wrapping_add(line * CACHE_LINE)));
 }
 
 #[inline]

@@ -87,20 +87,35 @@ fn forward_all<S: IngressSide>(
             None => pipeline.forward(frame, prefetched),
             Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),
         });
-        let work = match verdict.unwrap_or(Verdict::Drop(DropReason::Malformed)) {
-            Verdict::Send(to) => {
-                io.send(to, next);
-                continue;
-            }
-            Verdict::Drop(reason) => {
-                io.drop_packet(next.ingress, reason, next.packet);
-                continue;
-            }
-            Verdict::Punt(reason) => DeferredWork::Punt(reason),
-            Verdict::Exception(exception) => DeferredWork::Exception(exception),
-        };
-        exceptions = exceptions.saturating_add(1);
-        deferred.push(io, next, work);
+        exceptions = exceptions.saturating_add(apply_verdict(verdict, next, io, deferred).into());
     }
     (received, exceptions)
+}
+
+/// Sends, drops or defers a packet. Returns whether it was deferred.
+#[inline(always)]
+#[expect(
+    clippy::inline_always,
+    reason = "a call copies the packet's description"
+)]
+pub(super) fn apply_verdict(
+    verdict: Option<Verdict>,
+    received: ReceivedPacket,
+    io: &mut WorkerIo,
+    deferred: &mut ExceptionQueue,
+) -> bool {
+    let work = match verdict.unwrap_or(Verdict::Drop(DropReason::Malformed)) {
+        Verdict::Send(to) => {
+            io.send(to, received);
+            return false;
+        }
+        Verdict::Drop(reason) => {
+            io.drop_packet(received.ingress, reason, received.packet);
+            return false;
+        }
+        Verdict::Punt(reason) => DeferredWork::Punt(reason),
+        Verdict::Exception(exception) => DeferredWork::Exception(exception),
+    };
+    deferred.push(io, received, work);
+    true
 }

@@ -8,30 +8,30 @@ use std::sync::atomic::Ordering::Relaxed;
 use rustix::event::{Timespec, epoll};
 use viaduct_fib::PortId;
 
-use super::batch::BatchContext;
+use super::batch::{BatchContext, apply_verdict};
 use super::io::{ReceivedPacket, WorkerIo};
-use super::{BATCH, MAX_EXCEPTIONS, PREFETCH_BATCH, Worker};
+use super::memif_staging::Staging;
+use super::{BATCH, MAX_EXCEPTIONS, Worker};
 use crate::drop_reason::DropReason;
-use crate::forward::Prefetched;
-use crate::memif::{
-    Decision, LeaseLookup, LinkInbox, MemifLink, MemifReceiver, answer_neighbour_request,
-};
+use crate::flow_cache::{FromPod, FromUnderlay, IngressSide};
+use crate::forward::{Pipeline, Verdict};
+use crate::memif::{Egress, LinkInbox, MemifLink, MemifReceiver, answer_neighbour_request};
 use crate::sys;
 use crate::tick::Tick;
-use crate::xsk::UmemPacket;
 
 /// The most packets that are taken from one client in an iteration.
 const MEMIF_BATCH: usize = 256;
 /// The nanoseconds that such a batch may take. A client skips an iteration for each further one.
-const TIME_SLICE: u64 = 30_000;
+const TIME_SLICE: u64 = 50_000;
 const MAX_PAUSE: u64 = 32;
 
 /// The receiving halves of a worker's links. `WorkerIo` has the sending halves.
 pub(super) struct MemifLinks {
     inbox: Arc<LinkInbox>,
     receivers: Vec<Box<MemifReceiver>>,
-    /// Scratch space for copied packets.
-    copied: Vec<(UmemPacket, LeaseLookup)>,
+    staging: Staging,
+    /// The number of links that have come or gone.
+    changes: u64,
     has_interrupts: bool,
 }
 
@@ -39,7 +39,8 @@ impl MemifLinks {
     pub(super) fn new(inbox: Arc<LinkInbox>) -> Self {
         Self {
             receivers: Vec::with_capacity(inbox.links.capacity()),
-            copied: Vec::with_capacity(PREFETCH_BATCH),
+            staging: Staging::new(),
+            changes: 0,
             inbox,
             has_interrupts: false,
         }
@@ -77,6 +78,7 @@ impl MemifLinks {
             // A port's previous link is closed before its next one is queued.
             let new = self.inbox.links.pop();
             for receiver in self.receivers.extract_if(.., |it| it.is_closed()) {
+                self.changes = self.changes.wrapping_add(1);
                 if let Some(sender) = io.remove_memif(receiver.port.config.port) {
                     MemifLink { receiver, sender }.give_back();
                 }
@@ -86,6 +88,7 @@ impl MemifLinks {
                 Some(link) if link.receiver.is_closed() => link.give_back(),
                 Some(link) => {
                     link.receiver.set_interrupts(self.has_interrupts);
+                    self.changes = self.changes.wrapping_add(1);
                     io.add_memif(link.sender);
                     self.receivers.push(link.receiver);
                 }
@@ -122,8 +125,9 @@ impl MemifLinks {
             link.pause = pause;
             return Some(BATCH);
         }
-        let start = sys::now();
-        link.leases.begin_batch(start);
+        let (start, port) = (sys::now(), link.port.config.port);
+        link.leases
+            .begin_batch(start, batch.table.epoch().wrapping_add(self.changes));
         let (rings, mut packets, mut calls) = (link.rings.len(), 0usize, 0usize);
         for ring in (0..rings)
             .cycle()
@@ -132,12 +136,15 @@ impl MemifLinks {
         {
             while packets < MEMIF_BATCH
                 && calls < MAX_EXCEPTIONS
-                && let Some(count @ 1..) = self.copy_packets(index, ring, batch.io)
+                && let Some(ring) = self.receivers.get_mut(index)?.rings.get_mut(ring)
+                && ring.available() > 0
             {
-                packets = packets.saturating_add(count);
-                let mut copied = mem::take(&mut self.copied);
-                calls = calls.saturating_add(self.dispatch(index, &mut copied, batch).unwrap_or(0));
-                self.copied = copied;
+                packets = packets.saturating_add(self.staging.fill(ring, port, batch.io));
+                let more = match port {
+                    PortId::UNDERLAY => self.dispatch::<FromUnderlay>(index, batch),
+                    _ => self.dispatch::<FromPod>(index, batch),
+                };
+                calls = calls.saturating_add(more?);
             }
         }
         let link = self.receivers.get_mut(index)?;
@@ -151,75 +158,24 @@ impl MemifLinks {
         Some(packets)
     }
 
-    /// Copies packets into the worker's memory, and prefetches their leases.
-    #[inline(never)]
-    fn copy_packets(&mut self, index: usize, ring: usize, io: &mut WorkerIo) -> Option<usize> {
-        let link = &mut **self.receivers.get_mut(index)?;
-        let (ring, port, mut count) = (link.rings.get_mut(ring)?, link.port.config.port, 0usize);
-        while count < PREFETCH_BATCH
-            && ring.available() > 0
-            && let Some(mut packet) = io.empty_packet(ring.len_hint())
-        {
-            count = count.saturating_add(1);
-            let result = io.edit(&mut packet, |frame| {
-                let len = ring
-                    .read(frame.packet_and_tailroom())
-                    .ok_or(DropReason::MemifBadDescriptor)?;
-                frame
-                    .set_bounds(frame.start(), len)
-                    .map(drop)
-                    .ok_or(DropReason::TooBig)
-            });
-            if let Some(Err(reason)) = result {
-                io.count_received(port, &packet);
-                io.drop_packet(port, reason, packet);
-            } else {
-                self.copied.push((packet, LeaseLookup::default()));
-            }
-        }
-        for (packet, lookup) in &mut self.copied {
-            io.edit(packet, |frame| {
-                *lookup = link.leases.look_up(frame.packet());
-            });
-        }
-        Some(count)
-    }
-
-    /// Sends each packet on its path, in order. Returns the number of system calls.
-    #[inline(never)]
-    fn dispatch(
+    /// Sends each staged packet on its path, in order. Returns the number of system calls.
+    fn dispatch<S: IngressSide>(
         &mut self,
         index: usize,
-        copied: &mut Vec<(UmemPacket, LeaseLookup)>,
         batch: &mut BatchContext<'_>,
     ) -> Option<usize> {
         let mut link = &mut **self.receivers.get_mut(index)?;
-        let (ingress, requests, mut calls) = (link.port.config.port, link.leases.requests, 0usize);
-        for (mut packet, lookup) in copied.drain(..) {
-            let decision = batch.io.edit(&mut packet, |frame| {
-                let before = link.leases.requests;
-                let decision = link.leases.decide(lookup, frame);
-                if decision == Decision::Ordinary || link.leases.requests != before {
-                    link.learn_mac(frame.packet());
-                }
-                link.set_macs(frame.packet());
-                decision
-            });
-            let mut received = ReceivedPacket {
-                packet,
-                ingress,
-                queue: 0,
-                admission: None,
-            };
-            if let Some(Decision::Forward(admission)) = decision {
-                received.admission = admission;
-                batch.io.count_received(ingress, &received.packet);
-                batch.ahead.push((received, Prefetched::default()));
+        let (port, requests, mut calls) = (link.port.config.port, link.leases.requests, 0usize);
+        self.staging.look_up::<S>(&link.leases);
+        while let Some(missed) = self
+            .staging
+            .take_shortcuts::<S>(&mut link.leases, port, batch.io)
+        {
+            let Some(ordinary) = forward_leased::<S>(link, missed, batch) else {
                 continue;
-            }
-            batch.forward_from(ingress, PREFETCH_BATCH);
+            };
             batch.io.flush();
-            send_ordinary(link, received, batch.io);
+            send_ordinary(link, ordinary, batch.io);
             calls = calls.saturating_add(1);
             // If it is for another client, the flow's next packet must not overtake it.
             if self.receivers.len() > 1 {
@@ -227,13 +183,43 @@ impl MemifLinks {
             }
             link = self.receivers.get_mut(index)?;
         }
-        let (_, deferred) = batch.forward_from(ingress, PREFETCH_BATCH);
-        Some(
-            calls
-                .saturating_add(deferred)
-                .saturating_add(link.leases.requests.wrapping_sub(requests)),
-        )
+        Some(calls.saturating_add(link.leases.requests.wrapping_sub(requests)))
     }
+}
+
+/// Runs a packet through the pipeline. Returns the packet if its flow gets no lease.
+#[inline(never)]
+fn forward_leased<S: IngressSide>(
+    link: &mut MemifReceiver,
+    mut received: ReceivedPacket,
+    batch: &mut BatchContext<'_>,
+) -> Option<ReceivedPacket> {
+    let (io, port) = (&mut *batch.io, received.ingress);
+    let grant = io.edit(&mut received.packet, |frame| {
+        let grant = link.leases.admit::<S>(frame);
+        link.learn_mac(frame.packet());
+        link.set_macs(frame.packet());
+        grant
+    });
+    let Some(Some(grant)) = grant else {
+        return Some(received);
+    };
+    io.count_received(port, &received.packet);
+    let mut pipeline = Pipeline::<S>::new(batch.table, batch.state, port, batch.tick);
+    let verdict = io.edit(&mut received.packet, |frame| {
+        let prefetched = pipeline.prefetch(frame);
+        let verdict = match grant.admission {
+            None => pipeline.forward(frame, prefetched),
+            Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),
+        };
+        if let (Verdict::Send(to), rewritten) = (verdict, &*frame.packet()) {
+            let ring = || io.memif_ring(to, rewritten).unwrap_or(Egress::NO_RING);
+            link.leases.learn_shortcut::<S>(&grant, to, rewritten, ring);
+        }
+        verdict
+    });
+    apply_verdict(verdict, received, io, batch.exceptions);
+    None
 }
 
 /// Answers ARP and NDP, and passes any other frame to the ordinary path, which counts it.

@@ -16,6 +16,7 @@ mod handoff_bench;
 mod idle;
 mod io;
 mod memif;
+mod memif_staging;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

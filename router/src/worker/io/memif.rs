@@ -22,6 +22,18 @@ impl WorkerIo {
         self.memif.get_mut(usize::from(port.0))?.take()
     }
 
+    pub(in crate::worker) fn memif_sender(&mut self, port: PortId) -> Option<&mut MemifSender> {
+        self.memif.get_mut(usize::from(port.0))?.as_deref_mut()
+    }
+
+    /// Returns this worker's ring for a frame, if the frame goes straight to a client.
+    pub(in crate::worker) fn memif_ring(&self, to: PortId, frame: &[u8]) -> Option<u8> {
+        let sender = self.memif.get(usize::from(to.0))?.as_ref()?;
+        let is_limited = self.rates.get(usize::from(to.0))?.is_some();
+        (sender.delegate.is_none() && sender.accepts(frame, is_limited))
+            .then(|| sender.select_ring(frame))
+    }
+
     /// Adds packets to the rate by which the worker decides whether to sleep.
     pub(in crate::worker) fn count_memif(&mut self, packets: usize) {
         self.memif_packets = self
