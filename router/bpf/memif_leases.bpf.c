@@ -18,8 +18,9 @@ struct lease_request {
 	__u32 vni; // 0 unless the client stands in for the underlay
 	__u32 port_id;
 	__u16 ports[2];
-	__u16 protocol; // 0 requests `hash_inputs`
-	__u16 len; // of the packet that needs a lease; 0 if there is none
+	__u32 protocol; // 0 requests `hash_inputs`
+	__u32 len; // of the packet that needs a lease; 0 if there is none
+	__u32 ack;
 };
 
 EXPORT_STRUCT(lease_request);
@@ -88,12 +89,12 @@ __noinline int load_request(struct __sk_buff *skb)
 	if (!scratch || !request->len || MAX(entry->ends[0].state, entry->ends[1].state) > END_OPEN ||
 	    !(port->forward_from || port->uses_workers || request->vni))
 		return false;
-	// The table misses the acknowledgement numbers under a lease, so `tcp_number` stays unknown.
 	scratch->pkt = (struct packet_info){
 		.ports = { tuple.ports[0], tuple.ports[1] },
 		.protocol = tuple.protocol,
 		.length = request->len,
 		.tcp_flags = flags,
+		.tcp_number = request->ack,
 		.is_ipv6 = tuple.saddr[0] != 0,
 	};
 	__builtin_memcpy((__u64 *)&scratch->pkt, &tuple, sizeof(request->addresses));

@@ -44,11 +44,12 @@ pub(crate) struct LeaseRequest {
     pub(crate) vni: u32,
     pub(crate) port_id: u32,
     pub(crate) ports: [u16; 2],
-    pub(crate) protocol: u16,
-    pub(crate) len: u16,
+    pub(crate) protocol: u32,
+    pub(crate) len: u32,
+    pub(crate) ack: u32,
 }
 bpf_struct! { LeaseRequest = lease_request {
-    header, addresses, bytes, packets, ifindex, vni, port_id, ports, protocol, len
+    header, addresses, bytes, packets, ifindex, vni, port_id, ports, protocol, len, ack
 } }
 
 /// One worker's access to the flow table.

@@ -6,6 +6,7 @@ use zerocopy::FromZeros;
 
 use crate::flow_cache::{TCP, UDP, read_at, words_equal};
 
+const TCP_ACK_NUMBER: usize = 8;
 const TCP_FLAGS: usize = 13;
 const ACK: u8 = 0x10;
 const SYN_FIN_RST: u8 = 0x07;
@@ -56,6 +57,8 @@ pub(super) struct PlainPacket {
     pub(super) flow: FlowId,
     /// The IP packet's length.
     pub(super) len: u16,
+    /// The acknowledgement number, or 0 for UDP.
+    pub(super) ack: u32,
     /// Whether it may change a connection's state, or expires at this node.
     pub(super) needs_tracking: bool,
 }
@@ -103,24 +106,38 @@ impl PlainPacket {
             _ => return None,
         };
         let ports = u32::from_be_bytes(read_at(l4.first_chunk::<8>()?, 0));
-        let changes_state = match protocol {
-            UDP => false,
-            TCP => l4.first_chunk::<20>()?[TCP_FLAGS] & (ACK | SYN_FIN_RST) != ACK,
+        let ack = match protocol {
+            UDP => Some(0),
+            TCP => steady_ack(l4.first_chunk()?),
             _ => return None,
         };
         let rest = u64::from(vni) << 40 | u64::from(protocol) << 32 | u64::from(ports);
         Some(Self {
             flow: FlowId { addresses, rest },
             len,
-            needs_tracking: changes_state || ttl <= 1,
+            ack: ack.unwrap_or(0),
+            needs_tracking: ack.is_none() || ttl <= 1,
         })
     }
 }
 
-/// Returns the IP length of a plain IPv4 frame, unless it may change a connection's state.
+/// Returns a segment's acknowledgement number, unless it may change its connection's state.
 #[inline]
-pub(super) fn steady_ipv4_len(frame: &[u8]) -> Option<u16> {
+fn steady_ack(tcp: &[u8; 20]) -> Option<u32> {
+    (tcp[TCP_FLAGS] & (ACK | SYN_FIN_RST) == ACK)
+        .then(|| u32::from_be_bytes(read_at(tcp, TCP_ACK_NUMBER)))
+}
+
+/// Returns the `len` and `ack` of a plain IPv4 frame, on the same condition.
+#[inline]
+pub(super) fn steady_ipv4(frame: &[u8]) -> Option<(u16, u32)> {
     let (header, l4) = frame.split_first_chunk::<{ ETHERNET + ipv4::HEADER_LEN }>()?;
-    (header[ETHERNET + ipv4::PROTOCOL] == UDP || l4.get(TCP_FLAGS)? & (ACK | SYN_FIN_RST) == ACK)
-        .then(|| u16::from_be_bytes(read_at(header, ETHERNET + ipv4::TOTAL_LEN)))
+    let ack = match header[ETHERNET + ipv4::PROTOCOL] {
+        UDP => 0,
+        _ => steady_ack(l4.first_chunk()?)?,
+    };
+    Some((
+        u16::from_be_bytes(read_at(header, ETHERNET + ipv4::TOTAL_LEN)),
+        ack,
+    ))
 }

@@ -16,7 +16,7 @@ use viaduct_encap::layout::over_v4;
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-use super::flow_id::{FlowId, PlainPacket, steady_ipv4_len};
+use super::flow_id::{FlowId, PlainPacket, steady_ipv4};
 use super::port::MemifPort;
 use crate::bpf::{LeaseProgram, LeaseRequest};
 use crate::flow_cache::{
@@ -37,9 +37,11 @@ const TIME_SHIFT: u32 = 20;
 /// The shortest lease. Up to 255 is added, to spread the renewals.
 const LEASE_TIME: u32 = 600;
 /// The slots that are swept per unit of time.
-const SWEEP_RATE: usize = 64;
+const SWEEP_RATE: u16 = 64;
 /// A refused flow asks again with its 2nd, 3rd, 5th, 9th... packet, and at least this often.
 const MAX_BACKOFF: u8 = 64;
+/// The bytes that a lease may acknowledge. The table needs a recent number to ignore stray RSTs.
+const MAX_ACKED: u32 = 16_384;
 
 /// A shortcut's packet touches only the first three cache lines.
 #[derive(Clone, Copy, Debug, FromZeros)]
@@ -50,6 +52,8 @@ struct Lease {
     bytes: u64,
     packets: u32,
     expiry: u32,
+    /// The last acknowledgement number that the flow table knows.
+    ack: u32,
     /// As in [`Egress`].
     ring: u8,
     /// The result of [`LeaseProgram::request`].
@@ -67,6 +71,10 @@ struct Lease {
 impl Lease {
     const fn has_expired(&self, now: u32) -> bool {
         now.wrapping_sub(self.expiry).cast_signed() >= 0
+    }
+
+    const fn covers_ack(&self, ack: u32) -> bool {
+        ack.wrapping_sub(self.ack) <= MAX_ACKED
     }
 
     #[inline]
@@ -186,29 +194,28 @@ impl Leases {
         self.stamp = self.stamp.wrapping_add(2 * u32::from(has_changed));
     }
 
-    /// Frees expired slots, and reports their packets.
+    /// Frees expired slots, and reports their packets. Returns true if it has left some for the next
+    /// call, because each report is a system call.
     #[inline]
-    pub(crate) fn sweep(&mut self, tick: Tick) {
-        let now = time(tick);
-        let last = std::mem::replace(&mut self.swept, now);
-        if last == now || self.free.len() == self.slots.len() {
-            return;
+    pub(crate) fn sweep(&mut self, tick: Tick) -> bool {
+        let (now, requests) = (time(tick), self.requests);
+        if self.free.len() == self.slots.len() {
+            self.swept = now;
         }
-        let count = (now.wrapping_sub(last) as usize * SWEEP_RATE).min(SLOTS.into());
-        for slot in (0..SLOTS)
-            .cycle()
-            .skip(last as usize * SWEEP_RATE % usize::from(SLOTS))
-            .take(count)
-        {
-            if slot < self.touched
-                && self
+        while self.swept != now && self.requests == requests {
+            self.swept = self.swept.wrapping_add(1);
+            let first = (self.swept.wrapping_mul(SWEEP_RATE.into()) & 0xffff) as u16 % SLOTS;
+            for slot in first..self.touched.min(first + SWEEP_RATE) {
+                if self
                     .slots
                     .get(usize::from(slot))
                     .is_some_and(|it| it.has_expired(now))
-            {
-                self.free(slot);
+                {
+                    self.free(slot);
+                }
             }
         }
+        self.swept != now
     }
 
     #[inline]
@@ -239,7 +246,8 @@ impl Leases {
         if !lease.shortcut.matches(&key, self.stamp) || lease.has_expired(self.now) {
             return None;
         }
-        let len = steady_ipv4_len(inner_frame::<S>(packet)?.0)?;
+        let (len, _) =
+            steady_ipv4(inner_frame::<S>(packet)?.0).filter(|it| lease.covers_ack(it.1))?;
         let port = lease.shortcut.apply::<S>(frame, &mut 0)?;
         lease.count(len);
         Some(Egress {
@@ -290,9 +298,11 @@ impl Leases {
         if lease.generation == self.generation
             && !lease.has_expired(self.now)
             && packet.len <= lease.max_len
+            && lease.covers_ack(packet.ack)
         {
             lease.count(packet.len);
         } else {
+            lease.ack = packet.ack;
             self.renew(slot, packet.len);
         }
         let lease = self.slots.get(usize::from(slot))?;
@@ -374,7 +384,8 @@ impl Leases {
             ports: lease.flow.ports(),
             port_id: self.port.0.into(),
             protocol: protocol.into(),
-            len,
+            len: len.into(),
+            ack: lease.ack,
             header: [0; ADMISSION_HEADER_LEN],
         };
         self.requests = self.requests.wrapping_add(1);

@@ -116,10 +116,10 @@ impl MemifLinks {
     /// Forwards one client's packets, and returns their number.
     fn serve(&mut self, index: usize, turn: usize, batch: &mut BatchContext<'_>) -> Option<usize> {
         let link = self.receivers.get_mut(index)?;
-        link.leases.sweep(batch.tick);
+        let is_sweeping = link.leases.sweep(batch.tick);
         if !link.poll() {
             link.pause = link.pause.saturating_sub(1);
-            return None;
+            return is_sweeping.then_some(BATCH);
         }
         if let Some(pause) = link.pause.checked_sub(1) {
             link.pause = pause;

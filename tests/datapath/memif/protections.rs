@@ -4,8 +4,10 @@ use std::io::Read;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use etherparse::TcpHeader;
 use serde_json::json;
 use socket2::{Domain, Protocol, Socket, Type};
+use viaduct_encap::checksum::{fold, pseudo_header, sum};
 
 use super::rig::Path::{Leased, Ordinary};
 use super::rig::{
@@ -18,6 +20,7 @@ fn spoofed_and_denied_packets_are_dropped() {
     let rig = Rig::new(TestAttachMode::FastPath, 1);
     let [_, twin, _, far] = &rig.cluster.pods;
     check_spoofing(&rig);
+    check_stray_reset(&rig);
     check_revocation(&rig, ("twin", "Ingress"), twin, &rig.apps[1].namespace);
     check_revocation(&rig, ("app", "Egress"), far, &far.namespace);
 }
@@ -52,6 +55,34 @@ fn check_spoofing(rig: &Rig) {
         send();
         own.run("ip address flush dev lo scope global");
     }
+}
+
+/// An RST outside the window leaves a leased connection open in the flow table. A longer message
+/// shows that, because it needs a new lease, which a closed connection does not get.
+fn check_stray_reset(rig: &Rig) {
+    let [app, _, _, far] = &rig.cluster.pods;
+    let mut flow = open(&rig.apps[0].namespace, Transport::Tcp, &far.v4(), PORT);
+    rig.await_paths(app, &mut flow, [Leased, Ordinary]);
+    let ends = [flow.socket.peer_addr(), flow.socket.local_addr()];
+    let [from, to] = ends.map(|it| it.unwrap().as_socket().unwrap());
+    let mut reset = TcpHeader::new(from.port(), to.port(), 91, 0);
+    reset.rst = true;
+    let pseudo = pseudo_header(from.ip(), to.ip(), 6, TcpHeader::MIN_LEN);
+    reset.checksum = !fold(pseudo + sum(&reset.to_bytes()));
+    let raw = far
+        .namespace
+        .enter(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
+    let raw = raw.unwrap();
+    // The client's own neighbour discovery can take the ordinary path meanwhile.
+    let keeps_lease = (1..8).any(|round| {
+        let [[_, ordinary], _] = rig.agent().count_memif(app, || {
+            raw.send_to(&reset.to_bytes(), &to.into()).unwrap();
+            exchange(&mut flow, SMALL + 100 * round);
+        });
+        rig.await_paths(app, &mut flow, [Leased, Ordinary]);
+        ordinary == 0
+    });
+    assert!(keeps_lease, "the RST has ended the lease");
 }
 
 /// A new policy allows only [`PORT`]. A leased flow to another port must end when new flows do,
