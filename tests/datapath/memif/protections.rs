@@ -75,7 +75,7 @@ fn check_stray_reset(rig: &Rig) {
     let raw = raw.unwrap();
     // The client's own neighbour discovery can take the ordinary path meanwhile.
     let keeps_lease = (1..8).any(|round| {
-        let [[_, ordinary], _] = rig.agent().count_memif(app, || {
+        let [_, [ordinary, _]] = rig.agent().count_memif(app, || {
             raw.send_to(&reset.to_bytes(), &to.into()).unwrap();
             exchange(&mut flow, SMALL + 100 * round);
         });
