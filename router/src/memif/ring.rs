@@ -203,7 +203,7 @@ impl Ring {
     }
 
     /// Takes the next packet, copies what fits, and returns its whole length. Returns `None` if a
-    /// descriptor is invalid, or if the packet does not end.
+    /// descriptor is invalid, or if the packet has too many buffers or does not end.
     #[inline(always)]
     pub(crate) fn read(&mut self, to: &mut [u8]) -> Option<usize> {
         let slot = self.next;
@@ -236,10 +236,10 @@ impl Ring {
     #[inline(never)]
     fn read_chain(&mut self, to: &mut [u8]) -> Option<usize> {
         let (mut total, mut is_valid) = (0, true);
-        for _ in 0..MAX_CHAIN.min(self.available().into()) {
+        for index in 0..usize::from(self.available()) {
             let flags = self.descriptor(self.next).flags.load(Relaxed);
             let len = self.read_buffer(to.get_mut(total..).unwrap_or_default());
-            is_valid &= len.is_some();
+            is_valid &= len.is_some() && index < MAX_CHAIN;
             total += len.unwrap_or(0);
             if flags & NEXT == 0 {
                 return is_valid.then_some(total);

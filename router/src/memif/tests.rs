@@ -17,7 +17,7 @@ use super::handshake::{Budget, Handshake};
 use super::interrupt::Interrupter;
 use super::message::Message;
 use super::region::Region;
-use super::ring::{COOKIE, Ring};
+use super::ring::{COOKIE, MAX_CHAIN, Ring};
 
 /// The region's size. Its file goes on with `BEYOND` bytes, in the same page.
 const SIZE: u32 = 2000;
@@ -116,6 +116,20 @@ proptest! {
         }
         drop(handshake);
         prop_assert_eq!(budget.used.load(Relaxed), 0);
+    }
+}
+
+#[test]
+fn a_chain_over_the_limit_is_dropped_whole() {
+    for (buffers, expected) in [(MAX_CHAIN, Some(0)), (MAX_CHAIN + 2, None)] {
+        let file = memory();
+        for at in (128..).step_by(16).take(buffers - 1) {
+            file.write_all_at(&1u16.to_ne_bytes(), at).unwrap();
+        }
+        let regions: Arc<[Region]> = Arc::new([Region::map(file.as_fd(), SIZE.into()).unwrap()]);
+        let mut ring = Ring::new(&regions, 0, 0, 6).unwrap();
+        ring.limit = buffers.try_into().unwrap();
+        assert_eq!((ring.read(&mut []), ring.available()), (expected, 0));
     }
 }
 
