@@ -47,7 +47,9 @@ fn with_subcommands(command: &Command) -> Vec<Command> {
 
 #[test]
 fn manual_help_and_examples_use_no_old_name() {
-    let pages = blocks().into_iter().filter(|it| it.page != "CHANGELOG.md");
+    let pages = blocks()
+        .into_iter()
+        .filter(|it| it.page != "docs/upgrade.md");
     let mut texts: Vec<_> = pages.map(|it| (it.page, it.text)).collect();
     for mut command in with_subcommands(&help::command()) {
         let help = command.render_long_help().to_string();
