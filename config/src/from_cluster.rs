@@ -28,6 +28,7 @@ impl Config {
     pub fn watches_services(&self) -> bool {
         self.services
             || self.dns.is_some()
+            || self.domains.dns_service.is_some()
             || self.load_balancer.is_some()
             || self.requires_encryption()
     }

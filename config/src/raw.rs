@@ -224,6 +224,7 @@ pub(crate) struct Kubernetes {
     pub(crate) node_port_addresses: Option<List<String>>,
     pub(crate) policies: Option<Spanned<bool>>,
     pub(crate) cilium_policies: Option<Spanned<bool>>,
+    pub(crate) cilium_cluster_name: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -233,6 +234,8 @@ pub(crate) struct Domains {
     pub(crate) max_per_pod: Option<Number>,
     pub(crate) max_per_namespace: Option<Number>,
     pub(crate) proxy_port: Option<Number>,
+    pub(crate) dns_service: Option<Text>,
+    pub(crate) reject_code: Option<Text>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -266,6 +269,7 @@ pub(crate) struct DnsStub {
 pub(crate) struct LoadBalancer {
     pub(crate) layer2: Option<bool>,
     pub(crate) ignore_exclude_label: Option<bool>,
+    pub(crate) on_cordon: Option<Text>,
     pub(crate) route_table: Option<Number>,
     #[serde(default)]
     pub(crate) pools: Vec<Spanned<Pool>>,
@@ -395,6 +399,17 @@ pub(crate) struct Route {
 pub(crate) struct Bgp {
     pub(crate) peers: Vec<Spanned<BgpPeer>>,
     pub(crate) advertisements: Vec<Spanned<BgpAdvertisement>>,
+    pub(crate) bfd_profiles: Vec<Spanned<BfdProfile>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct BfdProfile {
+    pub(crate) name: Option<Text>,
+    pub(crate) receive_interval_ms: Option<Number>,
+    pub(crate) transmit_interval_ms: Option<Number>,
+    pub(crate) detect_multiplier: Option<Number>,
+    pub(crate) passive_mode: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -412,6 +427,7 @@ pub(crate) struct BgpPeer {
     pub(crate) graceful_restart: Option<bool>,
     pub(crate) restart_time_s: Option<Number>,
     pub(crate) ebgp_multihop: bool,
+    pub(crate) bfd_profile: Option<Text>,
     pub(crate) password_file: Option<Text>,
     pub(crate) node_selectors: Vec<Text>,
 }

@@ -38,8 +38,11 @@ policies:
   enabled: true
   # Also enforces CiliumNetworkPolicy and CiliumClusterwideNetworkPolicy.
   cilium: false
+  # Cilium's `cluster.name`, for policies that select pods by it. Empty means "default".
+  ciliumClusterName: ""
   # Settings for rules with domain names: see [domains] in docs/configuration.md. The defaults are
-  # {minTTLSeconds: 300, maxPerPod: 10000, maxPerNamespace: 50000, proxyPort: 18053}.
+  # {minTTLSeconds: 300, maxPerPod: 10000, maxPerNamespace: 50000, proxyPort: 18053,
+  # rejectCode: refused}. dnsService, as NAMESPACE/NAME, overrides the detected DNS Service.
   domains: {}
 # Masquerades pod traffic to destinations outside the cluster.
 masquerade:
@@ -68,17 +71,22 @@ loadBalancer:
   enabled: false
   # At least one, such as {name: public, addresses: [198.51.100.16/28]}.
   pools: []
+  # The traffic that leaves a cordoned node: keep, move-bgp or move. See docs/load-balancer.md.
+  onCordon: move-bgp
 # Announces load-balancer IPs or podCIDRs by BGP: see docs/load-balancer.md. For one router:
 #   bgp: {myASN: 65001, peerAddress: 192.0.2.254, peerASN: 65000}
 bgp:
   # Further routers. Each needs those three keys. These are optional, here and above: name,
   # peerPort, sourceAddress, routerID, holdTimeSeconds, keepaliveTimeSeconds, enableGracefulRestart,
-  # restartTimeSeconds, ebgpMultiHop, nodeSelectors and passwordSecret.
+  # restartTimeSeconds, ebgpMultiHop, bfdProfile, nodeSelectors and passwordSecret.
   peers: []
   # If empty, all peers receive all load-balancer IPs. The keys are podCIDRs, ipAddressPools, peers,
   # nodeSelectors, serviceSelectors, communities, localPref, aggregationLength and
   # aggregationLengthV6.
   advertisements: []
+  # BFD settings, which a peer selects with bfdProfile. Each needs a name. The other keys are
+  # receiveInterval and transmitInterval in milliseconds, detectMultiplier and passiveMode.
+  bfdProfiles: []
 # Runs the HTTP and HTTPS proxy on each node, and creates the IngressClass viaduct.
 ingress:
   enabled: false
@@ -88,6 +96,13 @@ ingress:
   namespaces: []
   # Annotations of the LoadBalancer Service viaduct-ingress.
   serviceAnnotations: {}
+  # These six apply to the proxy's pods, like the agent's values below.
+  tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
+  extraEnv: []
+  logLevel: ""
   resources:
     requests:
       cpu: 100m
@@ -130,6 +145,16 @@ mountBpffs: true
 privileged: false
 # Selects nodes, in addition to kubernetes.io/os=linux.
 nodeSelector: {}
+# These six apply to the agent's pods. A node without an agent has no pod network.
+tolerations:
+  - operator: Exists
+affinity: {}
+podLabels: {}
+podAnnotations: {}
+# Further environment variables, such as [{name: NO_PROXY, value: 192.0.2.1}].
+extraEnv: []
+# error, warn, info, debug or trace. Empty means info.
+logLevel: ""
 # The agent's resources. `afXdp` and `memif` raise a request that has this default and no limit.
 resources:
   requests:

@@ -1,10 +1,7 @@
-//! Domain names in network policies, and the model of the DNS proxy that learns their addresses.
+//! Domain names in network policies.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-
-use crate::services::Protocol;
 
 /// A set of domain names, given by patterns in lower case and without a final dot.
 ///
@@ -17,6 +14,8 @@ use crate::services::Protocol;
 pub struct DomainSet {
     names: BTreeSet<Box<str>>,
     wildcards: BTreeSet<Box<str>>,
+    /// The Cilium policy that has the set in `toFQDNs`, if any.
+    pub policy: Option<Arc<str>>,
 }
 
 impl DomainSet {
@@ -24,7 +23,7 @@ impl DomainSet {
     pub fn new(patterns: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let patterns = patterns.into_iter().map(|it| Box::<str>::from(it.as_ref()));
         let (wildcards, names) = patterns.partition(|it| it.contains('*'));
-        Self { names, wildcards }
+        Self { names, wildcards, policy: None }
     }
 
     /// Iterates over the patterns.
@@ -36,6 +35,43 @@ impl DomainSet {
     pub fn contains(&self, name: &str) -> bool {
         self.names.contains(name) || self.wildcards.iter().any(|it| matches(it, name))
     }
+
+    /// Returns whether the set has the name, and is within its scope.
+    pub fn admits(&self, resolved: &ResolvedName) -> bool {
+        let is_in_scope = match &resolved.scope {
+            NameScope::All => true,
+            NameScope::Cilium => self.policy.is_some(),
+            NameScope::Policy(policy) => self.policy.as_ref() == Some(policy),
+        };
+        is_in_scope && self.contains(&resolved.name)
+    }
+}
+
+/// A name that a pod has resolved to some address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ResolvedName {
+    /// The name, spelled as by [`domain_name`].
+    pub name: Arc<str>,
+    /// The rules for which the address counts.
+    pub scope: NameScope,
+}
+
+impl From<&str> for ResolvedName {
+    fn from(name: &str) -> Self {
+        Self { name: name.into(), scope: NameScope::All }
+    }
+}
+
+/// The domain rules for which a DNS response counts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum NameScope {
+    /// All rules, for a response of the cluster's DNS.
+    #[default]
+    All,
+    /// The `toFQDNs` of all policies, for such a response that has expired but is in use.
+    Cilium,
+    /// The `toFQDNs` of one policy, whose `rules.dns` covers the server.
+    Policy(Arc<str>),
 }
 
 /// Joins labels into a name in lower case. Bytes other than letters, digits, `-` and `_` become
@@ -97,47 +133,6 @@ impl DnsAccess {
             Self::All => true,
         }
     }
-}
-
-/// The queries that pass through the agent's DNS proxy.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DnsProxyPlan {
-    /// The proxy's addresses, at most one per family.
-    pub listen: Vec<SocketAddr>,
-    /// The addresses at whose port 53 pods query the cluster's DNS.
-    pub frontends: Vec<IpAddr>,
-    /// The local pods whose rules have domain names.
-    pub clients: Vec<Arc<DnsClient>>,
-}
-
-/// A local pod whose egress rules have domain names.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DnsClient {
-    /// The pod's namespace.
-    pub namespace: Arc<str>,
-    /// The pod's name.
-    pub name: Arc<str>,
-    /// The pod's addresses.
-    pub addresses: Vec<IpAddr>,
-    /// The packet mark by which nftables gives a proxied query the pod's source address.
-    pub mark: u32,
-    /// The sets that the pod's rules have as peers, those of audit-only policies included.
-    pub domains: BTreeSet<Arc<DomainSet>>,
-    /// The servers of the cluster's DNS that the enforced policies let the pod reach.
-    pub servers: Vec<ReachableDnsServer>,
-}
-
-/// A server of the cluster's DNS, and one pod's access to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReachableDnsServer {
-    /// TCP or UDP.
-    pub protocol: Protocol,
-    /// The server's address.
-    pub address: SocketAddr,
-    /// The access under the enforced policies.
-    pub enforced: DnsAccess,
-    /// The access if the audit-only policies were enforced too.
-    pub audited: DnsAccess,
 }
 
 #[cfg(test)]

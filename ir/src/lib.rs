@@ -7,20 +7,25 @@
 #![forbid(unsafe_code)]
 
 mod diff;
+mod dns_proxy;
+mod dns_routing;
 mod domains;
 mod node_ips;
 mod policies;
 mod policy_tables;
+mod rule_drop;
 mod services;
 
 pub use diff::changes;
-pub use domains::{DnsAccess, DnsClient, DnsProxyPlan, DomainSet, ReachableDnsServer, domain_name};
+pub use dns_proxy::{DnsClient, DnsFrontend, DnsProxyPlan, ReachableDnsServer};
+pub use domains::{DnsAccess, DomainSet, NameScope, ResolvedName, domain_name};
 pub use node_ips::{NodeIps, gateway_address};
 pub use policies::{
-    DirectionRules, ExcludedPeers, Isolation, PodSets, Policies, PolicyAction, PolicyPeers,
-    PolicyPortRange, RuleMatch,
+    DirectionRules, DnsRule, ExcludedPeers, Isolation, PodSets, Policies, PolicyAction,
+    PolicyPeers, PolicyPortRange, RuleMatch,
 };
 pub use policy_tables::{PolicyTables, TableRule};
+pub use rule_drop::RuleDrop;
 pub use services::{
     BackendOrder, DnsFallbacks, ExternalBackends, FastPathBackends, Frontend, NoBackendAction,
     Protocol, Service, Services,

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 
-use crate::domains::{DnsAccess, DnsProxyPlan, DomainSet};
+use crate::dns_proxy::DnsProxyPlan;
+use crate::domains::{DnsAccess, DomainSet, ResolvedName};
 use crate::services::Protocol;
 
 /// A pod's ingress and egress rules. If the rules for a direction are `None`, no policy selects the
@@ -46,9 +47,29 @@ pub struct DirectionRules {
     pub regular: Vec<(PolicyAction, RuleMatch)>,
     /// The action for connections that no rule decides.
     pub default_action: PolicyAction,
-    /// The egress rules that allow only DNS queries for some names. Only the DNS proxy applies
-    /// them, where no other rule decides. So they allow nothing while the agent is down.
-    pub dns_filters: Vec<(RuleMatch, Arc<DomainSet>)>,
+    /// The egress rules whose queries pass through the DNS proxy.
+    pub dns_rules: Vec<DnsRule>,
+    /// The number of `regular` rules that take precedence over the `dns_rules` that restrict names.
+    /// The others deny those rules' servers, which only the proxy can then reach.
+    pub before_dns_filters: usize,
+}
+
+/// A Cilium rule with `rules.dns`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DnsRule {
+    /// The servers and their ports.
+    pub servers: RuleMatch,
+    /// The names that the rule allows, or `None` if it only records lookups.
+    pub names: Option<Arc<DomainSet>>,
+    /// The rule's policy, as in [`DomainSet::policy`].
+    pub policy: Arc<str>,
+}
+
+impl DnsRule {
+    /// Returns whether the rule applies to queries to `server`.
+    pub fn covers(&self, sets: &PodSets, protocol: Protocol, server: SocketAddr) -> bool {
+        self.servers.matches(sets, server.ip(), Some((protocol, server.port())))
+    }
 }
 
 impl DirectionRules {
@@ -57,28 +78,30 @@ impl DirectionRules {
     /// refer to.
     #[must_use]
     pub fn accepts(&self, sets: &PodSets, peer: IpAddr, protocol: Protocol, port: u16) -> bool {
-        let action = self.decide(sets, peer, (protocol, port));
+        let action = self.decide(&self.regular, sets, peer, (protocol, port));
         action.unwrap_or(self.default_action) == PolicyAction::Accept
     }
 
     /// Returns the names that these egress rules let a pod query at `server`.
     pub fn dns_access(&self, sets: &PodSets, protocol: Protocol, server: SocketAddr) -> DnsAccess {
-        let (peer, port) = (server.ip(), (protocol, server.port()));
-        let action = self.decide(sets, peer, port);
-        if action.unwrap_or(self.default_action) == PolicyAction::Accept {
-            return DnsAccess::All;
-        }
-        let filters = self.dns_filters.iter();
-        let filters = filters.filter(|it| action.is_none() && it.0.matches(sets, peer, Some(port)));
-        match filters.map(|it| Arc::clone(&it.1)).collect::<Vec<_>>() {
-            names if names.is_empty() => DnsAccess::Denied,
-            names => DnsAccess::Names(names),
+        let rules = self.dns_rules.iter().filter(|it| it.covers(sets, protocol, server));
+        let names: Vec<_> = rules.filter_map(|it| it.names.clone()).collect();
+        let (regular, default) = if names.is_empty() {
+            (&self.regular[..], Some(self.default_action))
+        } else {
+            (&self.regular[..self.before_dns_filters], None)
+        };
+        let action = self.decide(regular, sets, server.ip(), (protocol, server.port()));
+        match action.or(default) {
+            Some(PolicyAction::Accept) => DnsAccess::All,
+            Some(_) => DnsAccess::Denied,
+            None => DnsAccess::Names(names),
         }
     }
 
     /// Returns the action of the rule that accepts or denies a connection, if one does.
-    fn decide(&self, sets: &PodSets, peer: IpAddr, port: (Protocol, u16)) -> Option<PolicyAction> {
-        [&self.admin, &self.regular].into_iter().find_map(|tier| {
+    fn decide(&self, regular: &[(PolicyAction, RuleMatch)], sets: &PodSets, peer: IpAddr, port: (Protocol, u16)) -> Option<PolicyAction> {
+        [&self.admin[..], regular].into_iter().find_map(|tier| {
             let first = tier.iter().find(|it| it.1.matches(sets, peer, Some(port)));
             first.map(|it| it.0).filter(|it| *it != PolicyAction::Pass)
         })
@@ -158,7 +181,7 @@ impl RuleMatch {
         &self,
         sets: &PodSets,
         peer: IpAddr,
-        names: &[Arc<str>],
+        names: &[ResolvedName],
         port: Option<(Protocol, u16)>,
     ) -> bool {
         let fits = |it: &PolicyPortRange| {
@@ -215,10 +238,10 @@ pub enum PolicyPeers {
 }
 
 impl PolicyPeers {
-    fn contains(&self, sets: &PodSets, address: IpAddr, names: &[Arc<str>]) -> bool {
+    fn contains(&self, sets: &PodSets, address: IpAddr, names: &[ResolvedName]) -> bool {
         match self {
             Self::All => true,
-            Self::Domains(set) => names.iter().any(|it| set.contains(it)),
+            Self::Domains(set) => names.iter().any(|it| set.admits(it)),
             Self::Block { prefix, except } => {
                 prefix.contains(&address) && !except.iter().any(|it| it.contains(&address))
             }

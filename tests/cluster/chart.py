@@ -52,6 +52,7 @@ AGENT_NEEDS = {
 REJECTED = {
     "service.enabled=true": "service",
     "dns=true": "dns",
+    "ingress.logLevel=verbose": "logLevel",
     "dns.enabled=yes": "enabled",
     "clusterCIDRs={10.244.0.0}": "clusterCIDRs",
     "apiServers={192.0.2.1:6443}": "apiServers",
@@ -66,6 +67,7 @@ REJECTED = {
     "policies.domains.proxyPort=53": "proxyPort",
     BGP: "needs loadBalancer.enabled",
     "bgp.myASN=65001": "needs peerAddress",
+    f"{LOAD_BALANCER},{BGP},bgp.bfdProfile=fast": "no profile named fast",
     f"{LOAD_BALANCER},{BGP},bgp.password=secret": "password",
     f"{LOAD_BALANCER},{BGP},bgp.peerAddress=router": "peerAddress",
     "bgp.advertisements[0].podCIDRs=true": "needs a peer",
@@ -360,9 +362,11 @@ def compatibility_is_optional():
 
 def domain_settings_are_optional():
     """Checks that `[domains]` has only the keys that are set, because older agents reject the table."""
-    settings = ("", "minTTLSeconds=5", "maxPerPod=100 maxPerNamespace=2000000 proxyPort=5353")
+    settings = ["", "minTTLSeconds=5", "maxPerPod=100 maxPerNamespace=2000000 proxyPort=5353"]
+    settings.append("dnsService=a/b rejectCode=nxdomain")
     rendered = [render(*(f"policies.domains.{key}" for key in it.split())) for it in settings]
-    wanted = [None, {"min_ttl_s": 5}, {"max_per_pod": 100, "max_per_namespace": 2000000, "proxy_port": 5353}]
+    texts = {"dns_service": "a/b", "reject_code": "nxdomain"}
+    wanted = [None, {"min_ttl_s": 5}, {"max_per_pod": 100, "max_per_namespace": 2000000, "proxy_port": 5353}, texts]
     return differences(wanted, [tomllib.loads(configuration(it)).get("domains") for it in rendered])
 
 
@@ -414,6 +418,32 @@ def af_xdp_raises_requests():
     return differences(AF_XDP_REQUESTS, {it: requests(it) for it in AF_XDP_REQUESTS})
 
 
+def pod_values_are_rendered():
+    """Checks that the usual values reach their own DaemonSet alone, and cannot break its selector."""
+    settings = (
+        "tolerations[0].key=edge",
+        "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=1",
+        "podLabels.team=net",
+        r"podLabels.app\.kubernetes\.io/name=other",
+        "podAnnotations.note=a: #b",
+        "extraEnv[0].name=TZ",
+        "logLevel=debug",
+    )
+    wrong = differences(list(render().values()), list(render("tolerations=null,podLabels=null").values()))
+    for name, prefix in (("viaduct", ""), ("viaduct-ingress", "ingress.")):
+        wanted = render("ingress.enabled=true")
+        pod = wanted["DaemonSet", "viaduct", name]["spec"]["template"]
+        pod["metadata"]["labels"]["team"] = "net"
+        pod["metadata"]["annotations"]["note"] = "a: #b"
+        pod["spec"]["tolerations"] = [{"key": "edge"}]
+        pod["spec"]["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1}]}}
+        muted = re.search(r'DEFAULT_FILTER: &str = "info(.*)"', (viaduct.ROOT / "process/src/log.rs").read_text())[1]
+        pod["spec"]["containers"][0]["env"][1:1] = [{"name": "RUST_LOG", "value": f"debug{muted}"}, {"name": "TZ"}]
+        found = render("ingress.enabled=true", *(prefix + it for it in settings))
+        wrong += differences(list(wanted.values()), list(found.values()))
+    return wrong
+
+
 def keys_are_random():
     """Checks that two installations share no gossip key, and that a given Secret replaces them."""
     secret = ("Secret", "viaduct", "viaduct-gossip")
@@ -460,6 +490,7 @@ def check():
         "afXdp is rendered only if set": af_xdp_is_rendered(),
         "the agent accepts afXdp with the features that need tc": af_xdp_is_accepted(),
         "afXdp requests CPUs and memory": af_xdp_raises_requests(),
+        "tolerations, labels and the like reach the pods": pod_values_are_rendered(),
         "gossip keys are random": keys_are_random(),
         "the chart has the version of the crates": versions_agree(),
     }

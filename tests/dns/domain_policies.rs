@@ -12,10 +12,10 @@ use crate::common::{
 };
 
 const ALLOWED: &str = "example.com";
-const REFUSED: u8 = 5;
-const CILIUM: &str = "cilium_policies = true\n";
+pub(super) const REFUSED: u8 = 5;
+pub(super) const CILIUM: &str = "cilium_policies = true\n";
 
-fn packets(agent: &TestAgent, verdict: DropVerdict) -> u64 {
+pub(super) fn packets(agent: &TestAgent, verdict: DropVerdict) -> u64 {
     let drops = agent.drops().drops.into_iter();
     drops
         .filter(|it| it.verdict == verdict)
@@ -24,7 +24,7 @@ fn packets(agent: &TestAgent, verdict: DropVerdict) -> u64 {
 }
 
 /// Returns the value of the metric whose line starts with `series`.
-fn metric(agent: &TestAgent, series: &str) -> u64 {
+pub(super) fn metric(agent: &TestAgent, series: &str) -> u64 {
     let text = agent.query("metrics").to_string().replace("\\\"", "");
     let mut lines = text.split("\\n");
     let value = lines.find_map(|it| it.strip_prefix(series)?.trim().parse().ok());
@@ -36,19 +36,19 @@ fn queries(agent: &TestAgent, outcome: &str) -> u64 {
     metric(agent, &series)
 }
 
-fn is_denied(pod: &Namespace, address: &str) -> bool {
+pub(super) fn is_denied(pod: &Namespace, address: &str) -> bool {
     let mut flow = (pod.flow(Tcp, socket_address(address, 8080), 0)).expect("a route");
     (flow.exchange([SMALL; 2], Duration::from_millis(400))).is_err()
 }
 
 /// Resolves the name of `address` in `domain`, and connects at once.
-fn connect(pod: &Namespace, address: &str, domain: &str) -> Flow {
+pub(super) fn connect(pod: &Namespace, address: &str, domain: &str) -> Flow {
     assert_eq!(pod.resolve(&name_of(address, domain)), [address]);
     pod.connections(address, 8080, 1).remove(0)
 }
 
 /// Lets the pod `server` admit only the pod `client`.
-fn isolate(cluster: &Topology<3>, server: &str, client: &str) {
+pub(super) fn isolate(cluster: &Topology<3>, server: &str, client: &str) {
     let [server, client] =
         [server, client].map(|it| format!("podSelector: {{matchLabels: {{app: {it}}}}}"));
     let policy = format!(
@@ -288,7 +288,7 @@ fn restricted_queries_are_refused_and_fail_closed() {
         assert_eq!(code(transport, KUBE_DNS[0], "example.com"), Some(REFUSED));
     }
     assert_eq!(queries(&cluster.agents[0], "refused"), 2);
-    assert_eq!(code(Udp, dns_pod, "example.org"), None, "past the proxy");
+    assert_eq!(code(Udp, dns_pod, "example.org"), Some(REFUSED), "without the Service");
     // Cilium's `*` is one label, and its names match neither pods nor nodes.
     let _node = cluster.nodes[1].namespace.serve("node", &[8080]);
     for (address, domain) in [

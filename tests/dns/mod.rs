@@ -2,4 +2,5 @@
 
 mod dns_restarts;
 mod domain_policies;
+mod proxy;
 mod queries;

@@ -43,7 +43,7 @@ pub use hickory_proto::rr::{Name, Record, RecordType};
 pub use hosts::StaticHost;
 pub use listener::DnsHeartbeat;
 pub use names::ClusterRecords;
-pub use proxy::{AddressSink, DnsProxy, ProxyCounts, Resolution};
+pub use proxy::{AddressSink, DnsProxy, ProxyCounts, ProxyOptions, Resolution};
 pub use server::{DnsOptions, DnsServer, DnsServerStatus};
 pub use stats::{LatencyHistogram, ResponseStats};
 pub use upstream::{StubZone, Upstreams};

@@ -138,7 +138,7 @@ async fn accept_tcp(service: &Arc<impl DnsService>, listener: &TcpListener) -> i
         };
         let service = Arc::clone(service);
         tokio::spawn(async move {
-            serve_connection(stream, client.ip(), &service).await;
+            serve_connection(stream, client, &service).await;
             drop(slot);
         });
     }

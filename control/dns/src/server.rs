@@ -206,7 +206,8 @@ impl DnsShared {
 impl DnsService for DnsShared {
     type Pending = PendingQuery;
 
-    fn receive(&self, packet: &[u8], client: IpAddr, transport: DnsTransport) -> QueryAction {
+    fn receive(&self, packet: &[u8], client: SocketAddr, transport: DnsTransport) -> QueryAction {
+        let client = client.ip();
         let inside = self.clients().contains(client);
         if inside {
             self.handler.begin(packet, client, transport)

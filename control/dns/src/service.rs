@@ -1,7 +1,9 @@
 //! The interface between the sockets and what handles their messages: the server or the proxy.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::net::{TcpStream, UdpSocket};
 
 use crate::exchange::{DnsTransport, QueryAction};
 use crate::limits::ClientSlot;
@@ -14,7 +16,7 @@ pub(crate) trait DnsService: Send + Sync + 'static {
     fn receive(
         &self,
         packet: &[u8],
-        client: IpAddr,
+        client: SocketAddr,
         transport: DnsTransport,
     ) -> QueryAction<Self::Pending>;
 
@@ -23,6 +25,14 @@ pub(crate) trait DnsService: Send + Sync + 'static {
 
     /// Takes a slot for a new TCP connection, or counts its refusal.
     fn admit(&self, client: IpAddr) -> Option<ClientSlot>;
+
+    /// Serves a whole TCP connection, or returns it for [`Self::receive`] to get its messages.
+    fn take_over(&self, stream: TcpStream, _client: SocketAddr) -> impl Future<Output = Option<TcpStream>> + Send {
+        std::future::ready(Some(stream))
+    }
+
+    /// Sets the options of a socket that receives queries.
+    fn configure(&self, _socket: &UdpSocket) {}
 
     /// Counts a TCP connection whose client was idle, or did not read.
     fn on_timeout(&self) {}

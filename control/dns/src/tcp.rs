@@ -1,7 +1,7 @@
 //! Serves one client's TCP connection. Pipelined queries are resolved concurrently, and each
 //! response is sent as soon as it is ready (RFC 7766, section 6.2.1.1).
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -35,11 +35,14 @@ struct Responder {
 /// queries in progress.
 pub(crate) async fn serve_connection(
     stream: TcpStream,
-    client: IpAddr,
+    client: SocketAddr,
     handler: &Arc<impl DnsService>,
 ) {
     // Nagle's algorithm would hold a response back until the previous one is acknowledged.
     let _ = stream.set_nodelay(true);
+    let Some(stream) = handler.take_over(stream, client).await else {
+        return;
+    };
     let (mut reader, writer) = stream.into_split();
     let responder = Arc::new(Responder {
         writer: Mutex::new(Some(writer)),

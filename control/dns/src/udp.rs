@@ -26,6 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves `socket` until it fails.
 pub(crate) async fn serve(service: &Arc<impl DnsService>, socket: UdpSocket) -> io::Error {
+    service.configure(&socket);
     let (shared, mut buffer) = (Arc::new(socket), [0; MAX_QUERY_SIZE]);
     let (mut queries, mut since) = (HashMap::<IpAddr, usize>::new(), Instant::now());
     let mut busy = JoinSet::new();
@@ -43,6 +44,7 @@ pub(crate) async fn serve(service: &Arc<impl DnsService>, socket: UdpSocket) -> 
         if *count == BUSY_QUERIES && busy.len() < MAX_CLIENT_SOCKETS {
             match client_socket(&shared, client.ip()) {
                 Ok(own) => {
+                    service.configure(&own);
                     busy.spawn(serve_client(Arc::clone(service), own, Arc::clone(&shared)));
                 }
                 Err(error) => tracing::debug!(%client, "cannot open a DNS socket: {error}"),
@@ -83,7 +85,7 @@ fn respond(
     query: &[u8],
     client: SocketAddr,
 ) {
-    match service.receive(query, client.ip(), DnsTransport::Udp) {
+    match service.receive(query, client, DnsTransport::Udp) {
         QueryAction::Ignore => {}
         QueryAction::Reply(answer) => send(socket, &answer, client),
         QueryAction::Forward(mut pending) => {
@@ -115,7 +117,7 @@ mod tests {
     impl DnsService for Echo {
         type Pending = ();
 
-        fn receive(&self, packet: &[u8], _: IpAddr, _: DnsTransport) -> QueryAction<()> {
+        fn receive(&self, packet: &[u8], _: SocketAddr, _: DnsTransport) -> QueryAction<()> {
             QueryAction::Reply(packet.to_vec())
         }
 

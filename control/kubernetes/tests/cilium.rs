@@ -106,11 +106,8 @@ fn reaches(cluster: &Cluster, peer: [u8; 4], port: u16) -> bool {
         .isolated
         .get(&from.address)
         .and_then(|it| it.egress.as_ref());
-    let is_allowed =
-        match rules.map(|it| it.dns_access(&compiled.sets, Protocol::Tcp, (peer, port).into())) {
-            Some(DnsAccess::Names(_)) => cluster.is_dns_server(to.address),
-            access => access != Some(DnsAccess::Denied),
-        };
+    let access = rules.map(|it| it.dns_access(&compiled.sets, Protocol::Tcp, (peer, port).into()));
+    let is_allowed = access != Some(DnsAccess::Denied);
     let mut connection = Connection {
         from,
         to,
@@ -134,7 +131,8 @@ fn reached(cluster: &Cluster) -> String {
 fn check(manifest: &str, peers: &str, report: &str) {
     let cluster = cluster(manifest);
     assert_eq!(reached(&cluster), peers, "{manifest:.500}");
-    let problems = cluster.policy_problems(true);
+    let mut problems = cluster.policy_problems(true);
+    problems.extend(cluster.cilium_selector_problems("default"));
     let problems: String = problems.iter().map(ToString::to_string).collect();
     assert!(
         problems.contains(report) && problems.is_empty() == report.is_empty(),

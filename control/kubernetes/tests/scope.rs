@@ -486,7 +486,7 @@ async fn ciliums_kinds_are_awaited_and_may_come_and_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn policies_watch_only_the_dns_service_and_need_no_permission_for_it() {
+async fn policies_watch_only_the_dns_namespace_and_need_no_permission_for_it() {
     let test = async {
         let began = Instant::now();
         let daemon = start(PolicyUse::Enforce, ClusterState::default()).await;
@@ -514,7 +514,7 @@ async fn policies_watch_only_the_dns_service_and_need_no_permission_for_it() {
         .await;
         sleep(MINUTE).await;
         for it in daemon.server.requests_since(began) {
-            assert_eq!(it.query.contains("kube-dns"), paths.contains(&&*it.path));
+            assert_eq!(it.query.contains("kube-system"), paths.contains(&&*it.path));
         }
     };
     LocalSet::new().run_until(test).await;

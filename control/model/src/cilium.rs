@@ -28,6 +28,8 @@ pub struct CiliumObjects {
     pub cidr_groups: Objects<String, CidrGroup>,
     /// Whether the agent's configuration turns Cilium's policies off.
     pub is_off: bool,
+    /// The cluster's name, if the agent's configuration turns them on.
+    pub cluster_name: Option<Arc<str>>,
     /// Whether these objects were requested from the API servers.
     pub is_watched: bool,
 }
@@ -104,6 +106,9 @@ pub struct CiliumRule {
     pub icmp_types: [Vec<u8>; 2],
     /// The ports that allow only DNS queries, each with the patterns of the allowed names.
     pub dns_filters: Vec<(Vec<RulePort>, Vec<String>)>,
+    /// Those of `ports` whose `rules.dns` allow every name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns_ports: Vec<RulePort>,
 }
 
 /// A peer of a rule.
@@ -163,6 +168,13 @@ impl CiliumPeer {
     pub fn world() -> [Self; 2] {
         let families = [[0_u8; 4].into(), [0_u8; 16].into()];
         families.map(|it| Self::cidr(IpNet::new_assert(it, 0), &[]))
+    }
+}
+
+impl CiliumRules {
+    /// Returns whether a rule has `rules.dns`.
+    pub fn has_dns_rules(&self) -> bool {
+        (self.allow.iter()).any(|it| !it.dns_ports.is_empty() || !it.dns_filters.is_empty())
     }
 }
 

@@ -13,7 +13,7 @@ use crate::ingress::IngressObjects;
 use crate::namespace::Namespace;
 use crate::network_policy::NetworkPolicy;
 use crate::node::Node;
-use crate::object::{ObjectName, Objects, in_namespace};
+use crate::object::{ObjectName, Objects};
 use crate::pod::Pod;
 use crate::service::{DNS_SERVICE, Service};
 use crate::unsupported_policies::UnsupportedPolicies;
@@ -44,6 +44,8 @@ pub struct Cluster {
     /// The DNS servers that this node's pods query instead of the cluster's DNS pods. These
     /// addresses do not come from any Kubernetes API object.
     pub name_servers: Arc<[IpAddr]>,
+    /// The addresses of another program's DNS cache on this node.
+    pub dns_caches: Arc<[IpAddr]>,
     /// The CIDRs of all pods, from the configuration. If empty, the Nodes' podCIDRs count.
     pub pod_cidrs: Arc<[IpNet]>,
     /// This node's name and its interfaces' addresses, which its Node may not list.
@@ -66,27 +68,11 @@ impl Cluster {
         self.policies.len() + self.cluster_policies.len() + self.cilium.policies().count()
     }
 
-    /// Returns whether there is a Service besides that of DNS, which policies alone need.
+    /// Returns whether there is a Service outside the namespace of DNS, which policies alone watch.
     pub fn has_services(&self) -> bool {
         self.services
             .keys()
-            .any(|it| [&*it.namespace, &*it.name] != DNS_SERVICE)
-    }
-
-    /// Iterates over the addresses in a Service's EndpointSlices, ready or not.
-    pub fn endpoint_addresses(
-        &self,
-        [namespace, service]: [&str; 2],
-    ) -> impl Iterator<Item = IpAddr> {
-        let slices =
-            in_namespace(&self.slices, namespace).filter(move |it| *it.1.service == *service);
-        slices.flat_map(|it| &it.1.endpoints).map(|it| it.address)
-    }
-
-    /// Returns whether a server of the cluster's DNS has `address`.
-    pub fn is_dns_server(&self, address: IpAddr) -> bool {
-        self.name_servers.contains(&address)
-            || self.endpoint_addresses(DNS_SERVICE).any(|it| it == address)
+            .any(|it| *it.namespace != *DNS_SERVICE[0])
     }
 
     /// Returns a copy without the audit-only policies.

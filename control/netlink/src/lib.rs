@@ -15,6 +15,7 @@ mod addresses;
 mod bridges;
 mod conntrack;
 mod conntrack_insert;
+mod conntrack_lookup;
 mod conntrack_nat;
 mod conntrack_sweep;
 mod entries;
@@ -39,6 +40,7 @@ pub use conntrack::{
     delete_unanswered_connections, heaviest_conntrack_client, translated_tuples,
 };
 pub use conntrack_insert::{TcpPhase, delete_tcp_connection, insert_nat_connection};
+pub use conntrack_lookup::OriginalDestinations;
 pub use conntrack_nat::{
     NatOffloadBlocker, PreNatTuple, prepare_nat_offload, translated_destination,
 };

@@ -154,7 +154,8 @@ fn compile_isolated(
     let mut found = OrdMap::new();
     for (name, pod) in local_pods {
         let own = of_namespaces.get(&name.namespace[..]).into_iter().flatten();
-        let own = own.filter(|(_, it)| it.pods.selects(&pod.labels, true));
+        let cluster_name = cluster.cilium.cluster_name.as_deref();
+        let own = own.filter(|(_, it)| pod.matches_in(cluster_name, &it.pods, true));
         let cluster_wide = cluster_wide.iter();
         let cluster_wide = cluster_wide.filter(|(_, it)| compiler.is_subject(it, name, pod));
         let selecting = SelectingPolicies {
@@ -196,7 +197,7 @@ impl<'a> SelectingPolicies<'a> {
         )
     }
 
-    /// Returns `false` if there is no policy, except Cilium's that only allow.
+    /// Returns `false` if there is no policy, except Cilium's that only allow and record nothing.
     fn can_deny(&self) -> bool {
         let directions = [Direction::Ingress, Direction::Egress];
         let mut cilium = self
@@ -205,7 +206,7 @@ impl<'a> SelectingPolicies<'a> {
             .flat_map(|spec| directions.map(|it| spec.rules(it)));
         !self.namespaced.is_empty()
             || !self.cluster_wide.is_empty()
-            || cilium.any(|it| it.isolates || !it.deny.is_empty())
+            || cilium.any(|it| it.isolates || !it.deny.is_empty() || it.has_dns_rules())
     }
 
     /// Builds a pod's rules for one direction. Returns `None` if no policy covers that direction.
@@ -242,27 +243,18 @@ impl<'a> SelectingPolicies<'a> {
         let mut rules = DirectionRules {
             admin: first,
             regular: denied.map(|it| (PolicyAction::Deny, it)).collect(),
+            dns_rules: compiler.dns_rules(&self.cilium, is_isolated),
             ..DirectionRules::default()
         };
         if is_isolated || !last.is_empty() {
-            let own = own.into_iter().flatten();
-            let mut allowed: Vec<_> = own.flat_map(|it| compiler.standard(it)).collect();
-            for rule in cilium().flat_map(|it| &it.allow) {
-                allowed.extend(compiler.cilium(rule, false));
-                rules.dns_filters.extend(compiler.dns_filters(rule));
-            }
-            // Consecutive rules with equal exclusions can share nftables sets.
-            allowed.sort_by(|a, b| a.excluded.cmp(&b.excluded));
-            rules
-                .regular
-                .extend(allowed.into_iter().map(|it| (PolicyAction::Accept, it)));
+            compiler.add_allow_rules(&mut rules, own.into_iter().flatten(), &self.cilium);
         }
+        let has_effect = is_isolated || !last.is_empty() || rules != DirectionRules::default();
         if !is_isolated {
             rules.regular.extend(last);
             rules.default_action = PolicyAction::Accept;
-            rules.dns_filters.clear();
         }
-        (is_isolated || !rules.admin.is_empty() || !rules.regular.is_empty()).then(|| rules.into())
+        has_effect.then(|| rules.into())
     }
 }
 
@@ -283,7 +275,7 @@ impl RuleCompiler<'_> {
     /// Returns whether a ClusterNetworkPolicy's subject selects `pod`.
     pub(crate) fn is_subject(&self, policy: &ClusterPolicy, name: &ObjectName, pod: &Pod) -> bool {
         policy.subject.as_ref().is_some_and(|(namespaces, pods)| {
-            pods.selects(&pod.labels, false)
+            pod.matches_in(self.0.cluster_name.as_deref(), pods, false)
                 && self.0.selects_namespace(namespaces, &name.namespace)
         })
     }

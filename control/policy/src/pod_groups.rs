@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use viaduct_ir::{DirectionRules, DnsAccess, Isolation, Policies, Protocol};
 use viaduct_model::workload::{APP_LABELS, is_revision_label};
-use viaduct_model::{Cluster, DNS_SERVICE, Labels, NamedPort, ObjectName, Pod};
+use viaduct_model::{Cluster, Labels, NamedPort, ObjectName, Pod};
 
 use crate::pod_sets::has_own_ips;
 
@@ -35,8 +35,6 @@ pub(crate) struct EvaluatedPodGroup<'a, const N: usize> {
     pub(crate) pods: EquivalentPods,
     /// The addresses of the representative pod.
     addresses: &'a [IpAddr],
-    /// Whether the pods serve the cluster's DNS.
-    is_dns: bool,
     pub(crate) ports: BTreeSet<(Protocol, u16)>,
     /// The group's compiled rules under each of the `N` alternative sets of policies. An entry is
     /// `None` if no policy in that set selects the group's pods.
@@ -67,14 +65,8 @@ pub(crate) fn can_connect<const N: usize>(
     let ingress = server.isolation[index]
         .as_ref()
         .and_then(|it| it.ingress.as_ref());
-    let may_send = |rules: &DirectionRules| match rules.dns_access(
-        &policies.sets,
-        protocol,
-        (to, port).into(),
-    ) {
-        DnsAccess::All => true,
-        DnsAccess::Names(_) => server.is_dns,
-        DnsAccess::Denied => false,
+    let may_send = |rules: &DirectionRules| {
+        rules.dns_access(&policies.sets, protocol, (to, port).into()) != DnsAccess::Denied
     };
     egress.is_none_or(|it| may_send(it))
         && ingress.is_none_or(|it| it.accepts(&policies.sets, from, protocol, port))
@@ -102,7 +94,6 @@ pub(crate) fn group_pods<'a, const N: usize>(
             served.entry(endpoint.address).or_default().extend(ports);
         }
     }
-    let dns: BTreeSet<_> = cluster.endpoint_addresses(DNS_SERVICE).collect();
     let mut kinds = BTreeMap::<PodGroupKey<'a>, EvaluatedPodGroup<'a, N>>::new();
     let pods = cluster.pods.iter().filter(|(_, pod)| has_own_ips(pod));
     for (name, pod) in pods {
@@ -124,7 +115,6 @@ pub(crate) fn group_pods<'a, const N: usize>(
                 name: name.to_string().into(),
             },
             addresses: &pod.addresses,
-            is_dns: pod.addresses.iter().any(|it| dns.contains(it)),
             ports,
             isolation: policies.each_ref().map(|policies| {
                 let address = pod.addresses.first()?;

@@ -34,10 +34,11 @@ struct ScopedPeers {
     blocks: AddressRanges,
     /// The policy's namespace.
     policy_namespace: String,
+    cluster_name: Option<Arc<str>>,
 }
 
 impl ScopedPeers {
-    fn new(peers: &[&RulePeer], policy_namespace: &str) -> Self {
+    fn new(peers: &[&RulePeer], policy_namespace: &str, cluster_name: Option<Arc<str>>) -> Self {
         let selectors = peers.iter().filter_map(|peer| match peer {
             RulePeer::Pods { namespaces, pods } => Some((namespaces.clone(), pods.clone())),
             RulePeer::Block { .. } | RulePeer::Nodes(_) | RulePeer::Domains(_) => None,
@@ -46,6 +47,7 @@ impl ScopedPeers {
             selectors: selectors.collect(),
             blocks: block_addresses(peers.iter().copied()),
             policy_namespace: policy_namespace.to_owned(),
+            cluster_name,
         }
     }
 
@@ -61,7 +63,7 @@ impl ScopedPeers {
                 None => *namespace == self.policy_namespace,
                 Some(selector) => selects(selector, namespace, labels),
             };
-            in_namespace && pod.matches(pods)
+            in_namespace && pod.matches_in(self.cluster_name.as_deref(), pods, false)
         });
         let addresses = pod.addresses.iter().copied();
         addresses
@@ -167,7 +169,9 @@ pub(crate) struct PodIndex {
     /// The nodes' source addresses. A node sends to remote pods from an address in its own podCIDR.
     node_sources: Vec<NodeSource>,
     pub(crate) name_servers: Arc<[IpAddr]>,
+    pub(crate) dns_caches: Arc<[IpAddr]>,
     dns_pods: DnsPods,
+    pub(crate) cluster_name: Option<Arc<str>>,
     /// The value of [`Cluster::host`].
     pub(crate) host: (String, Vec<IpAddr>),
     /// The CIDRs of all pods.
@@ -201,7 +205,10 @@ impl PodIndex {
                 let there = (namespaces.as_ref()).map_or(policy_namespace == namespace, |it| {
                     self.selects_namespace(it, namespace)
                 });
-                there && self.dns_pods.any_matches(pods)
+                there
+                    && self
+                        .dns_pods
+                        .any_matches(self.cluster_name.as_deref(), pods)
             }
             RulePeer::Block { .. } | RulePeer::Nodes(_) | RulePeer::Domains(_) => false,
         }
@@ -254,9 +261,11 @@ impl PodIndex {
     /// Updates the address sets from a new cluster snapshot. Returns whether the policy rules must
     /// also be recompiled.
     pub(crate) fn update(&mut self, cluster: &Cluster) -> bool {
-        let other_servers =
-            self.dns_pods.update(cluster) || self.name_servers != cluster.name_servers;
+        let other_servers = self.dns_pods.update(cluster)
+            || self.name_servers != cluster.name_servers
+            || self.dns_caches != cluster.dns_caches;
         let other_host = std::mem::replace(&mut self.host, cluster.host.clone()) != self.host;
+        self.dns_caches.clone_from(&cluster.dns_caches);
         self.name_servers.clone_from(&cluster.name_servers);
         let other_cidrs =
             std::mem::replace(&mut self.pod_cidrs, pod_cidrs(cluster)) != self.pod_cidrs;
@@ -282,7 +291,9 @@ impl PodIndex {
                 change.apply(set, self.members.entry(Arc::clone(key)).or_default());
             }
         }
-        if self.update_namespaces(&cluster.namespaces) {
+        if self.update_namespaces(&cluster.namespaces)
+            || self.cluster_name != cluster.cilium.cluster_name
+        {
             // Namespace labels affect every set, so rebuild them all.
             let (namespaces, labels) = (take(&mut self.namespaces), take(&mut self.labels));
             *self = Self {
@@ -290,6 +301,8 @@ impl PodIndex {
                 nodes: cluster.nodes.clone(),
                 node_sources: take(&mut self.node_sources),
                 name_servers: cluster.name_servers.clone(),
+                cluster_name: cluster.cilium.cluster_name.clone(),
+                dns_caches: cluster.dns_caches.clone(),
                 dns_pods: take(&mut self.dns_pods),
                 host: take(&mut self.host),
                 gateways: take(&mut self.gateways),
@@ -435,7 +448,7 @@ impl PodIndex {
             return key;
         }
         let mut set = PodSetEntry {
-            peers: ScopedPeers::new(peers, policy_namespace),
+            peers: ScopedPeers::new(peers, policy_namespace, self.cluster_name.clone()),
             port: port.cloned(),
             duplicates: HashMap::new(),
             is_used: true,
@@ -467,7 +480,7 @@ impl PodIndex {
             return lookup.pod_counts.keys().cloned().collect();
         }
         let mut lookup = NamedPortEntry {
-            peers: ScopedPeers::new(peers, policy_namespace),
+            peers: ScopedPeers::new(peers, policy_namespace, self.cluster_name.clone()),
             name: name.to_owned(),
             protocol,
             pod_counts: BTreeMap::new(),

@@ -118,15 +118,19 @@ impl TableCompiler {
         });
         let default_action = rules.map_or(PolicyAction::Accept, |it| it.default_action);
         // Only nftables redirects queries to the DNS proxy.
+        let dns_rules = rules.map_or(&[][..], |it| &it.dns_rules);
         let has_domains = rules.is_some_and(|it| it.domains().next().is_some());
-        let plan = self.policies.dns_proxy.iter().filter(|_| has_domains);
-        let servers = plan.flat_map(|it| &it.clients).flat_map(|it| &it.servers);
-        let dns_ports: BTreeSet<u16> = servers.map(|it| it.address.port()).collect();
+        let plan = (self.policies.dns_proxy.iter()).filter(|_| has_domains || !dns_rules.is_empty());
+        let servers = plan.flat_map(|it| &it.cluster_servers);
+        let ports = dns_rules.iter().flat_map(|it| it.servers.ports.iter().flatten());
+        let dns_ports: BTreeSet<_> = (servers.map(|it| (Protocol::Udp, it.port(), it.port())))
+            .chain(ports.map(|it| (it.protocol, it.first, it.last)))
+            .collect();
         external
             .map(|peers| for_all_ports(peers, PolicyAction::Deny))
-            .chain(dns_ports.into_iter().map(|port| TableRule {
-                protocol: Some(Protocol::Udp),
-                ports: port..=port,
+            .chain(dns_ports.into_iter().map(|(protocol, first, last)| TableRule {
+                protocol: Some(protocol),
+                ports: first..=last,
                 ..for_all_ports(addresses(family), PolicyAction::Deny)
             }))
             .chain(tiers.flat_map(|((action, rule), is_admin)| {

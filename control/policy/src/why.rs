@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_ir::{PolicyAction, Protocol, RuleMatch};
-use viaduct_model::cilium::CiliumRule;
+use viaduct_ir::{PolicyAction, Protocol, ResolvedName, RuleMatch};
 use viaduct_model::{Cluster, ObjectName, Pod, PolicyRule, Tier};
 
 use crate::compiler::{RuleCompiler, SelectingSpec, SubjectCompiler, in_evaluation_order};
@@ -22,7 +21,7 @@ pub struct Connection {
     /// The protocol and destination port, or `None` for an ICMP echo request.
     pub port: Option<(Protocol, u16)>,
     /// The domain names that the client has resolved to the server's address.
-    pub names: Vec<Arc<str>>,
+    pub names: Vec<ResolvedName>,
 }
 
 /// The client or the server of a connection.
@@ -190,6 +189,35 @@ pub fn selecting_policies(
         .collect()
 }
 
+/// Returns the kind and name of each policy that selects no pod.
+#[must_use]
+pub fn policies_without_pods(cluster: &Cluster) -> Vec<String> {
+    let mut sets = PodIndex::new(cluster);
+    let compiler = RuleCompiler(&mut sets);
+    let mut unused = cluster.clone();
+    for (name, pod) in cluster.pods.iter().filter(|it| has_own_ips(it.1)) {
+        let candidates = unused.clone();
+        for direction in [Direction::Ingress, Direction::Egress] {
+            for (policy, _) in network_policies(&candidates, direction, name, pod) {
+                unused.policies.remove(policy);
+            }
+        }
+        for (policy, it) in &candidates.cluster_policies {
+            if compiler.is_subject(it, name, pod) {
+                unused.cluster_policies.remove(policy);
+            }
+        }
+        for spec in SelectingSpec::all(&candidates, compiler.0, &name.namespace, pod) {
+            unused.cilium.namespaced.remove(spec.key.0);
+            unused.cilium.clusterwide.remove(spec.key.0);
+        }
+    }
+    let namespaced = (unused.policies.keys()).map(|it| format!("NetworkPolicy {it}"));
+    let wide = (unused.cluster_policies.keys()).map(|it| format!("ClusterNetworkPolicy {it}"));
+    let cilium = (unused.cilium.policies()).map(|(name, it)| it.reference(name).to_string());
+    namespaced.chain(wide).chain(cilium).collect()
+}
+
 fn policy_names_for(
     cluster: &Cluster,
     compiler: &RuleCompiler<'_>,
@@ -221,7 +249,8 @@ fn network_policies<'a>(
 ) -> impl Iterator<Item = (&'a ObjectName, &'a [PolicyRule])> {
     cluster.policies.iter().filter_map(move |(policy, it)| {
         let rules = direction.select(&it.ingress, &it.egress).as_deref()?;
-        let selects = policy.namespace == name.namespace && it.pods.selects(&pod.labels, true);
+        let selects = policy.namespace == name.namespace
+            && pod.matches_in(cluster.cilium.cluster_name.as_deref(), &it.pods, true);
         selects.then_some((policy, rules))
     })
 }
@@ -267,18 +296,20 @@ impl EndEvaluator<'_> {
         compiled.iter().any(|it| self.matches(it))
     }
 
-    /// Returns the number of the first of `rules` that matches. With `filters_dns`, it is enough
-    /// that a rule allows some DNS queries.
+    /// Returns the number of a spec's first matching deny or allow rule. With `filters_dns`, it is
+    /// enough that a rule allows some DNS queries.
     fn first_cilium_rule(
         &mut self,
-        rules: &[CiliumRule],
+        spec: &SelectingSpec<'_>,
         denies: bool,
         filters_dns: bool,
     ) -> Option<usize> {
+        let rules = spec.rules(self.end.0);
+        let rules = if denies { &rules.deny } else { &rules.allow };
         let index = rules.iter().position(|rule| {
-            let mut compiled = self.compiler().cilium(rule, denies);
-            if filters_dns {
-                compiled.extend(self.compiler().dns_filters(rule).into_iter().map(|it| it.0));
+            let mut compiled = spec.own(self.compiler().cilium(rule, denies));
+            for (ports, _) in rule.dns_filters.iter().filter(|_| filters_dns) {
+                compiled.extend(self.compiler().dns_servers(rule, ports));
             }
             compiled.iter().any(|it| self.matches(it))
         });
@@ -296,12 +327,9 @@ impl EndEvaluator<'_> {
             .collect();
         let specs = SelectingSpec::all(self.cluster, self.sets, &name.namespace, pod);
         let is_isolated = !all.is_empty() || specs.iter().any(|it| it.rules(direction).isolates);
-        let filters_dns = !specs.is_empty()
-            && is_isolated
-            && self.cluster.is_dns_server(self.connection.to.address);
         for spec in specs {
             let rules = spec.rules(direction);
-            let allowed_by = self.first_cilium_rule(&rules.allow, false, filters_dns);
+            let allowed_by = self.first_cilium_rule(&spec, false, is_isolated);
             if rules.isolates || allowed_by.is_some() {
                 let policy = spec.name().into();
                 all.push(NetworkPolicyVerdict { policy, allowed_by });
@@ -312,7 +340,7 @@ impl EndEvaluator<'_> {
 
     /// Returns the value of [`PolicyEvaluation::admin`].
     fn overriding_decision(&mut self) -> Option<TierDecision> {
-        let (direction, name, pod) = self.end;
+        let (_, name, pod) = self.end;
         let admin = self.decision(Tier::Admin);
         if admin.iter().any(|it| it.action != PolicyAction::Pass) {
             return admin;
@@ -320,7 +348,7 @@ impl EndEvaluator<'_> {
         let specs = SelectingSpec::all(self.cluster, self.sets, &name.namespace, pod);
         let denial = specs.iter().find_map(|spec| {
             Some(TierDecision {
-                rule: self.first_cilium_rule(&spec.rules(direction).deny, true, false)?,
+                rule: self.first_cilium_rule(spec, true, false)?,
                 policy: spec.name(),
                 action: PolicyAction::Deny,
             })

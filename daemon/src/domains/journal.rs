@@ -3,14 +3,20 @@
 //! Its first line is `{"version":1}`. Each other line is a JSON array of a namespace, a pod, a
 //! domain name, an address and its expiry in Unix seconds. Lines are appended without a sync,
 //! because a reboot ends the pods too.
+//!
+//! An address that counts for only one policy has that policy as a sixth item. An agent that knows
+//! only five skips the line, so a rollback keeps the other addresses and widens no rule.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use serde::{Deserialize, Serialize};
+use viaduct_ir::{NameScope, ResolvedName};
 use viaduct_model::ObjectName;
 use viaduct_policy::domains::LearnedAddress;
 
@@ -31,33 +37,40 @@ pub(super) struct Journal {
     /// `None` until the first rewrite. An error lasts until the next one.
     file: Option<io::Result<File>>,
     lines: usize,
+    /// Whether the file has addresses that must not be restored.
+    pub(super) is_outdated: bool,
     /// The lines that have been appended during the current rewrite.
     appended: Option<String>,
 }
 
+#[derive(Serialize, Deserialize)]
+struct Line(
+    Arc<str>,
+    Arc<str>,
+    Arc<str>,
+    IpAddr,
+    u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")] Option<Arc<str>>,
+);
+
 fn encode(records: &[Record]) -> String {
-    let lines = records.iter().map(|(pod, it)| {
-        let fields = (
-            &*pod.namespace,
-            &*pod.name,
-            &*it.name,
-            it.address,
-            it.expires,
-        );
-        serde_json::to_string(&fields).unwrap_or_default() + "\n"
+    let lines = records.iter().cloned().map(|(pod, it)| {
+        let policy = match it.name.scope {
+            NameScope::Policy(policy) => Some(policy),
+            NameScope::All | NameScope::Cilium => None,
+        };
+        let line = Line(pod.namespace, pod.name, it.name.name, it.address, it.expires, policy);
+        serde_json::to_string(&line).unwrap_or_default() + "\n"
     });
     lines.collect()
 }
 
 fn decode(line: &str) -> Option<Record> {
-    let fields: (String, String, String, IpAddr, u64) = serde_json::from_str(line).ok()?;
-    let (namespace, pod, name, address, expires) = fields;
-    let pod = ObjectName {
-        namespace: namespace.into(),
-        name: pod.into(),
-    };
+    let Line(namespace, pod, name, address, expires, policy) = serde_json::from_str(line).ok()?;
+    let pod = ObjectName { namespace, name: pod };
+    let scope = policy.map_or(NameScope::All, NameScope::Policy);
     let learned = LearnedAddress {
-        name: name.into(),
+        name: ResolvedName { name, scope },
         address,
         expires,
     };
@@ -81,6 +94,7 @@ impl Journal {
             path,
             file: None,
             lines: 0,
+            is_outdated: false,
             appended: None,
         }
     }
@@ -129,11 +143,13 @@ impl Journal {
     pub(super) fn check(&mut self, count: usize) -> Option<PathBuf> {
         if let Some(Ok(file)) = &self.file
             && self.lines <= 2 * count + SLACK
+            && !self.is_outdated
             && self.path.exists()
         {
             let _ = file.set_modified(SystemTime::now());
             return None;
         }
+        self.is_outdated = false;
         (self.lines, self.appended) = (count, Some(String::new()));
         Some(with_suffix(&self.path, "new"))
     }
@@ -162,6 +178,14 @@ mod tests {
     use super::*;
 
     const FIXTURE: &str = include_str!("../../../tests/compat/version-1.domains");
+
+    #[test]
+    fn an_address_keeps_its_policy() {
+        let text = include_str!("../../../tests/compat/version-1-scoped.domains");
+        let records: Vec<_> = text.lines().filter_map(decode).collect();
+        assert_eq!(records[0].1.name.scope, NameScope::Policy("shop/web".into()));
+        assert_eq!(HEADER.to_owned() + &encode(&records), text);
+    }
 
     #[test]
     fn version_1_survives_a_cut_line_and_a_rewrite() {

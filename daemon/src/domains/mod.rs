@@ -18,11 +18,11 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use viaduct_config::{Config, DomainsConfig};
-use viaduct_dns::DnsProxy;
+use viaduct_dns::{DnsProxy, ProxyOptions};
 use viaduct_fib::DNS_PROXY_HEARTBEAT;
-use viaduct_ir::DnsProxyPlan;
+use viaduct_ir::{DnsProxyPlan, NameScope, Policies, ResolvedName};
 use viaduct_model::ObjectName;
-use viaduct_netlink::connected_addresses;
+use viaduct_netlink::{OriginalDestinations, connected_addresses};
 use viaduct_nftables::LiveSets;
 use viaduct_policy::ruleset::PolicyRuleset;
 
@@ -38,8 +38,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A name that a local pod has resolved to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ResolvedName {
-    pub(crate) name: Arc<str>,
+pub(crate) struct Lookup {
+    pub(crate) resolved: ResolvedName,
     pub(crate) address: IpAddr,
     /// Whether the address admits only the connections that are open.
     pub(crate) has_expired: bool,
@@ -51,7 +51,8 @@ pub(crate) struct DomainPolicies {
     local_server: Option<Arc<NodeLocalDns>>,
     heartbeat: Arc<Heartbeat>,
     proxy: OnceLock<io::Result<DnsProxy>>,
-    plan: watch::Sender<Option<Arc<DnsProxyPlan>>>,
+    /// The policies, once they have a plan for the proxy.
+    policies: watch::Sender<Option<Arc<Policies>>>,
 }
 
 impl fmt::Debug for DomainPolicies {
@@ -63,12 +64,12 @@ impl fmt::Debug for DomainPolicies {
 impl DomainPolicies {
     pub(crate) fn new(config: &Config, local_server: Option<Arc<NodeLocalDns>>) -> Arc<Self> {
         Arc::new(Self {
-            config: config.domains,
+            config: config.domains.clone(),
             store: Arc::new(Store::new(config)),
             local_server,
             heartbeat: Arc::new(Heartbeat::new(DNS_PROXY_HEARTBEAT)),
             proxy: OnceLock::new(),
-            plan: watch::Sender::default(),
+            policies: watch::Sender::default(),
         })
     }
 
@@ -85,15 +86,15 @@ impl DomainPolicies {
             self.store.lock().journal.remove();
             return;
         };
-        if self.plan.borrow().as_ref() == Some(plan) {
-            return;
+        if self.plan().as_ref() != Some(plan) {
+            (self.store).set_clients(&plan.clients, &ruleset.domain_numbers);
+            self.proxy.get_or_init(|| self.start(plan));
+            self.store.flush();
         }
-        (self.store).set_clients(&plan.clients, &ruleset.domain_numbers);
-        if let Ok(proxy) = self.proxy.get_or_init(|| self.start(plan)) {
-            proxy.set_clients(&plan.clients);
+        if let Some(Ok(proxy)) = self.proxy.get() {
+            proxy.set_policies(&ruleset.policies);
         }
-        self.store.flush();
-        self.plan.send_replace(Some(Arc::clone(plan)));
+        self.policies.send_replace(Some(Arc::clone(&ruleset.policies)));
     }
 
     fn start(&self, plan: &DnsProxyPlan) -> io::Result<DnsProxy> {
@@ -105,13 +106,19 @@ impl DomainPolicies {
                 heartbeat.beat(is_listening);
             }
         });
-        let local_server = self.local_server.as_ref().map(|it| &it.server);
-        DnsProxy::start(&plan.listen, local_server, self.store.clone(), beat)
+        let mut conntrack = OriginalDestinations::open()?;
+        let options = ProxyOptions {
+            listen: &plan.listen,
+            local_server: self.local_server.as_ref().map(|it| &it.server),
+            rejects_with_nxdomain: self.config.rejects_with_nxdomain,
+            original_destination: Box::new(move |protocol, from, to| conntrack.get(protocol, from, to)),
+        };
+        DnsProxy::start(options, self.store.clone(), beat)
     }
 
     /// Expires addresses, and forgets those that have no connections.
     pub(crate) async fn maintain(&self, router: &SharedRouter) -> Infallible {
-        drop(self.plan.subscribe().wait_for(Option::is_some).await);
+        drop(self.policies.subscribe().wait_for(Option::is_some).await);
         let mut swept = Instant::now();
         loop {
             sleep(EXPIRY_INTERVAL).await;
@@ -137,7 +144,7 @@ impl DomainPolicies {
         }
         let mut connections = connected_addresses(&pods).await?;
         connections.extend(router.lock().programs.connected_pods(&pods)?);
-        self.store.change(|it| it.learned.sweep(&connections));
+        self.store.sweep(&connections);
         Ok(())
     }
 
@@ -150,19 +157,29 @@ impl DomainPolicies {
     }
 
     /// Lists the names that a local pod has resolved, or only those of the address `peer`.
-    pub(crate) fn resolved(&self, pod: &ObjectName, peer: Option<IpAddr>) -> Vec<ResolvedName> {
+    pub(crate) fn resolved(&self, pod: &ObjectName, peer: Option<IpAddr>) -> Vec<Lookup> {
         let (state, now) = (self.store.lock(), store::now());
-        let names = state.learned.of_pod(pod, peer).map(|it| ResolvedName {
-            has_expired: it.expires <= now,
-            name: it.name,
-            address: it.address,
+        let names = state.learned.of_pod(pod, peer).map(|it| {
+            let (mut resolved, mut has_expired) = (it.name, it.expires <= now);
+            if has_expired && state.learned.outlives_expiry(pod, &resolved) {
+                has_expired = false;
+                if resolved.scope == NameScope::All {
+                    resolved.scope = NameScope::Cilium;
+                }
+            }
+            Lookup { resolved, address: it.address, has_expired }
         });
         names.collect()
     }
 
     /// Returns the queries that pass through the proxy.
     pub(crate) fn plan(&self) -> Option<Arc<DnsProxyPlan>> {
-        self.plan.borrow().clone()
+        self.policies()?.dns_proxy.clone()
+    }
+
+    /// Returns the policies that the proxy applies.
+    pub(crate) fn policies(&self) -> Option<Arc<Policies>> {
+        self.policies.borrow().clone()
     }
 
     /// Returns the counters and problems, or `None` if no local pod has needed the proxy.

@@ -5,7 +5,7 @@ use std::io;
 
 use viaduct_config::DomainsConfig;
 use viaduct_dns::{DnsProxy, ProxyCounts};
-use viaduct_ir::{DnsProxyPlan, Protocol};
+use viaduct_ir::DnsProxyPlan;
 use viaduct_model::{ObjectRef, Problem};
 use viaduct_policy::domains::Limit;
 
@@ -43,7 +43,7 @@ impl DomainStatus {
             addresses: state.learned.size(),
             evictions: state.learned.evictions(),
             problems: problems.chain(state.journal.problem()).collect(),
-            pod_problems: without_dns(plan).chain(at_limit(config, state)).collect(),
+            pod_problems: without_dns(config, plan).chain(lifted_filters(plan)).chain(at_limit(config, state)).collect(),
             tables: tables(config, state),
         }
     }
@@ -75,25 +75,39 @@ fn tables(config: &DomainsConfig, state: &State) -> [TableUsage; 2] {
     ]
 }
 
-fn without_dns(plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
-    let (cause, fix) = if plan.frontends.is_empty() {
+fn lifted_filters(plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
+    plan.clients.iter().filter(|it| it.has_lifted_filter).map(|client| {
+        Problem::new(
+            ObjectRef::new("v1", "Pod", pod_name(client)),
+            "",
+            "another rule allows the port of a DNS server for which `rules.dns` restricts names",
+            "it may query any name there",
+            "remove the port from that rule, which `viaduct policy why` lists",
+        )
+    })
+}
+
+fn without_dns(config: &DomainsConfig, plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
+    let (cause, fix) = if plan.cluster_servers.is_empty() {
+        let service = config.dns_service.as_ref().map(|it| it.join("/"));
+        let service = service.as_deref().unwrap_or("kube-system/kube-dns, or a similar one,");
         (
-            "the agent knows no Service kube-system/kube-dns",
-            "create that Service for the cluster's DNS, and let the agent list it",
+            format!("the agent knows no Service {service} with a ready endpoint"),
+            "set `dns_service` in [domains] to the cluster's DNS, and let the agent list it",
         )
     } else {
         (
-            "it may reach no ready server of the cluster's DNS over UDP",
+            "it may reach no ready server of the cluster's DNS over UDP".to_owned(),
             "allow its egress to the pods `k8s-app: kube-dns` in kube-system, on port 53",
         )
     };
     let clients = plan
         .clients
         .iter()
-        .filter(|it| !it.servers.iter().any(|it| it.protocol == Protocol::Udp));
+        .filter(|it| !it.has_server && !it.domains.is_empty());
     clients.map(move |client| {
         let pod = ObjectRef::new("v1", "Pod", pod_name(client));
-        Problem::new(pod, "", cause, "its domain rules learn no addresses", fix)
+        Problem::new(pod, "", &cause, "its domain rules learn no addresses", fix)
     })
 }
 

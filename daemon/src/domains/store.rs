@@ -1,12 +1,13 @@
 //! Keeps the learned addresses, their nftables sets and their journal in step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use viaduct_config::Config;
 use viaduct_dns::{AddressSink, Resolution};
-use viaduct_ir::{DnsClient, DomainSet};
+use viaduct_ir::{DnsClient, DomainSet, NameScope, ResolvedName};
 use viaduct_model::ObjectName;
 use viaduct_nftables::{LiveSets, NftError};
 use viaduct_policy::domains::{DomainLists, LearnedAddresses, Limits};
@@ -83,8 +84,10 @@ impl Store {
     ) {
         let number = |set| Some((*numbers.get(set)?, Arc::clone(set)));
         let mut changed = BTreeMap::new();
-        for client in clients.iter().filter(|it| !it.domains.is_empty()) {
-            let lists: DomainLists = client.domains.iter().filter_map(number).collect();
+        for client in clients {
+            let mut lists: DomainLists = client.domains.iter().filter_map(number).collect();
+            // This empty list, which no rule has, keeps the lookups of a pod with only `rules.dns`.
+            lists.entry(0).or_default();
             changed.insert(pod_name(client), (client.addresses.clone(), lists));
         }
         let mut deselected = Vec::new();
@@ -130,6 +133,15 @@ impl Store {
         self.maintain_journal();
     }
 
+    /// Forgets the expired addresses that have none of `connections`, also for the next agent.
+    pub(super) fn sweep(&self, connections: &BTreeSet<(IpAddr, IpAddr)>) {
+        self.change(|state| {
+            let size = state.learned.size();
+            state.learned.sweep(connections);
+            state.journal.is_outdated |= state.learned.size() < size;
+        });
+    }
+
     fn maintain_journal(&self) {
         let mut state = self.lock();
         let size = state.learned.size();
@@ -147,8 +159,9 @@ impl Store {
 }
 
 impl AddressSink for Store {
-    fn record(&self, client: &DnsClient, resolution: &Resolution) -> Option<u64> {
-        let (pod, name, now) = (pod_name(client), resolution.name.as_str().into(), now());
+    fn record(&self, client: &DnsClient, scope: &NameScope, resolution: &Resolution) -> Option<u64> {
+        let (pod, now) = (pod_name(client), now());
+        let name = ResolvedName { name: resolution.name.as_str().into(), scope: scope.clone() };
         // `now` is rounded down.
         let addresses = (resolution.addresses.iter())
             .map(|&(address, ttl)| (address, now + 1 + self.min_ttl.max(ttl.into())));

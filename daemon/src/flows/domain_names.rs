@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ahash::{HashMap, RandomState};
+use viaduct_ir::ResolvedName;
 
 use super::endpoint::FlowEndpoint;
 use crate::ipcache::names_of;
@@ -15,7 +16,7 @@ pub(super) const MAX_NAMES: usize = 32;
 /// Some names of one address.
 #[derive(Default)]
 pub(super) struct NameList {
-    pub(super) names: Vec<Arc<str>>,
+    pub(super) names: Vec<ResolvedName>,
     /// Identifies the list in the verdict cache, because an address can have thousands of names.
     pub(super) hash: u64,
 }
@@ -33,7 +34,8 @@ impl PeerNames {
     /// Stores the names in `server`. It keeps its earlier names if the agent has forgotten them.
     pub(super) fn label(&self, server: &mut FlowEndpoint) {
         if !self.all.names.is_empty() {
-            server.names = self.all.names.iter().take(MAX_NAMES).cloned().collect();
+            let names = self.all.names.chunk_by(|a, b| a.name == b.name);
+            server.names = names.take(MAX_NAMES).map(|it| Arc::clone(&it[0].name)).collect();
         }
     }
 }

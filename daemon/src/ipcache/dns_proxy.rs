@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use viaduct_ir::ReachableDnsServer;
+use viaduct_ir::{Frontend, Protocol, ReachableDnsServer};
 
-use crate::kubernetes::dns_service::PORT;
 use crate::orchestrator::StateSnapshot;
 
 /// The path of a query through the DNS proxy.
@@ -21,19 +20,19 @@ impl ProxiedQuery {
         (from, to): (IpAddr, SocketAddr),
         protocol: u8,
     ) -> Option<Self> {
-        let plan = state.domains.as_ref()?.plan()?;
+        let policies = state.domains.as_ref()?.policies()?;
+        let plan = policies.dns_proxy.as_ref()?;
         let proxy = *plan.listen.iter().find(|it| it.is_ipv4() == to.is_ipv4())?;
-        if to != proxy && !(to.port() == PORT && plan.frontends.contains(&to.ip())) {
-            return None;
-        }
-        let client = plan
-            .clients
-            .iter()
-            .find(|it| it.addresses.contains(&from))?;
-        let servers = (client.servers.iter()).filter(|it| it.protocol.number() == protocol);
-        let server = servers
-            .min_by_key(|it| it.address.is_ipv4() != to.is_ipv4())?
-            .clone();
+        let client = plan.clients.iter().find(|it| it.addresses.contains(&from))?;
+        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.number() == protocol)?;
+        let server = if to == proxy {
+            let frontends = client.frontends.iter().filter(|it| it.0.protocol == protocol);
+            let servers = frontends.map(|it| it.1);
+            servers.min_by_key(|it| it.address.is_ipv4() != to.is_ipv4())?.clone()
+        } else {
+            let to = Frontend { address: to.ip(), protocol, port: to.port() };
+            policies.dns_servers(plan, from, to).next()?
+        };
         Some(Self { proxy, server })
     }
 }

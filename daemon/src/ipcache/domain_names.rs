@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use viaduct_ir::ResolvedName;
 use viaduct_model::{Cluster, ObjectName};
 
 use crate::domains::DomainPolicies;
@@ -19,10 +20,10 @@ pub(crate) fn names_of(
     domains: &DomainPolicies,
     pod: &ObjectName,
     peer: IpAddr,
-) -> [Vec<Arc<str>>; 2] {
+) -> [Vec<ResolvedName>; 2] {
     let mut names = [Vec::new(), Vec::new()];
     for it in domains.resolved(pod, Some(peer)) {
-        names[usize::from(it.has_expired)].push(it.name);
+        names[usize::from(it.has_expired)].push(it.resolved);
     }
     names
 }
@@ -60,7 +61,7 @@ impl NamedDestination {
     ) -> Option<Self> {
         let name = parse_domain(text).filter(|_| !cluster.nodes.contains_key(text))?;
         let mut learned = client.map_or_else(Vec::new, |(all, pod)| all.resolved(pod, None));
-        learned.retain(|it| *it.name == name);
+        learned.retain(|it| *it.resolved.name == name);
         learned.sort_by_key(|it| it.has_expired);
         let in_cluster = match name.split('.').collect::<Vec<_>>()[..] {
             [service, namespace] => cluster.services.contains_key(&ObjectName {

@@ -9,7 +9,6 @@ use ipnet::IpNet;
 use viaduct_config::{Config, NetworkConfig};
 use viaduct_ir::{DnsFallbacks, Frontend, Protocol, Services};
 use viaduct_model::{Cluster, Node, ObjectName, Objects};
-use viaduct_policy::domains::ClusterDns;
 
 /// The DNS port.
 pub(crate) const PORT: u16 = 53;
@@ -157,49 +156,6 @@ pub(crate) fn overlay_addresses(network: Option<&NetworkConfig>, port: u16) -> V
     };
     let own = [first(false), first(true)].into_iter().flatten();
     own.map(|it| SocketAddr::new(it.network(), port)).collect()
-}
-
-/// Describes the DNS that domain rules trust: the node-local server, or else the `kube-dns` Service.
-pub(crate) fn cluster_dns(config: &Config, cluster: &Cluster) -> ClusterDns {
-    let own = config.dns.as_ref().map_or(&[][..], |it| &it.listen);
-    let local = own.iter().flat_map(|address| {
-        [Protocol::Tcp, Protocol::Udp].map(|it| (it, SocketAddr::new(*address, PORT)))
-    });
-    ClusterDns {
-        proxy: overlay_addresses(config.networks.first(), config.domains.proxy_port),
-        frontends: [&cluster_ips(cluster), own].concat(),
-        servers: match own {
-            [] => backends(cluster),
-            _ => local.collect(),
-        },
-    }
-}
-
-/// Returns the ready backends of port 53 of the `kube-dns` Service, or else its terminating ones.
-fn backends(cluster: &Cluster) -> Vec<(Protocol, SocketAddr)> {
-    let name = service_name();
-    let Some(service) = cluster.services.get(&name) else {
-        return Vec::new();
-    };
-    let first = ObjectName {
-        name: Arc::default(),
-        ..name.clone()
-    };
-    let slices = cluster.slices.range(first..);
-    let slices = slices.take_while(|it| it.0.namespace == name.namespace);
-    let (mut ready, mut ending) = (Vec::new(), Vec::new());
-    for (_, slice) in slices.filter(|it| it.1.service == name.name) {
-        let is_dns =
-            |name: &str| (service.ports.iter()).any(|it| it.port == PORT && it.name == name);
-        for port in slice.ports.iter().filter(|it| is_dns(&it.name)) {
-            for endpoint in &slice.endpoints {
-                let server = (port.protocol, endpoint.socket_addr(port.port));
-                ready.extend(endpoint.ready.then_some(server));
-                ending.extend(endpoint.ending.then_some(server));
-            }
-        }
-    }
-    if ready.is_empty() { ending } else { ready }
 }
 
 fn service_name() -> ObjectName {

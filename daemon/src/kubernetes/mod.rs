@@ -4,6 +4,7 @@
 pub(crate) mod cluster;
 mod cluster_cidrs;
 pub(crate) mod datapath_annotation;
+pub(crate) mod dns_discovery;
 pub(crate) mod dns_service;
 pub(crate) mod memif_annotation;
 pub(crate) mod node_ip;

@@ -17,6 +17,7 @@ use viaduct_services::ruleset::{ServiceRules, ServiceRuleset};
 use super::node_ports::NodePortAddresses;
 use crate::datapath::options::accepts_dsr;
 use crate::domains::DomainPolicies;
+use crate::kubernetes::dns_discovery::{CacheCandidates, DnsServices};
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses, host_entity};
@@ -45,6 +46,9 @@ pub(crate) struct ClusterCompiler {
     local_pods: PodSubset,
     dns: DnsFailover,
     dns_proxy: DnsPlanner,
+    dns_services: DnsServices,
+    /// `None` until the first policies are compiled.
+    dns_caches: Option<CacheCandidates>,
     /// Gets each policy ruleset before the reconciler does. `None` if nothing is installed.
     pub(crate) domains: Option<Arc<DomainPolicies>>,
 }
@@ -74,7 +78,9 @@ impl ClusterCompiler {
         let host = host_entity(config);
         // A failed request yields no address.
         let has_changed = !host.is_empty() && self.host.replace(host) != self.host;
-        self.node_ports.refresh(config) || has_changed
+        let caches = self.dns_caches.as_ref().and_then(|_| CacheCandidates::read());
+        let has_other_caches = caches.is_some_and(|it| self.dns_caches.replace(it) != self.dns_caches);
+        self.node_ports.refresh(config) || has_changed || has_other_caches
     }
 
     /// Compiles the Services, and redirects the `kube-dns` Service to `own_dns`, which holds the
@@ -143,8 +149,8 @@ impl ClusterCompiler {
         let containers = LocalPodAddresses::new(desired, &state.cluster);
         let former = (self.former).update(config, &state.cluster, &containers.addresses);
         let mut cluster = containers.apply_to(&state.cluster, &former);
-        cluster.name_servers =
-            dns_service::server_addresses(config, self.dns.update(config, &state.cluster));
+        let caches = (self.dns_caches).get_or_insert_with(|| CacheCandidates::read().unwrap_or_default());
+        caches.apply_to(&mut cluster, config, self.dns.update(config, &state.cluster));
         let host = self.host.get_or_insert_with(|| host_entity(config));
         cluster.host = (config.node.name.clone(), host.clone());
         let known = &mut self.policies;
@@ -159,7 +165,7 @@ impl ClusterCompiler {
         for address in unknown {
             policies.isolated.insert(address, Arc::clone(&closed));
         }
-        let dns = || dns_service::cluster_dns(config, &cluster);
+        let dns = |ports| self.dns_services.plan(config, &cluster, ports);
         policies.dns_proxy = self.dns_proxy.update(&policies, known.local_pods(), dns);
         Some(Arc::new(policies))
     }

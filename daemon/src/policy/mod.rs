@@ -18,7 +18,8 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Pod, PodSubset};
 
 pub(crate) use self::node_addresses::{NodeAddresses, host_addresses, host_entity};
-use crate::kubernetes::dns_service::{self, DnsFailover};
+use crate::kubernetes::dns_discovery::CacheCandidates;
+use crate::kubernetes::dns_service::DnsFailover;
 use crate::state::desired::DesiredState;
 use crate::state::local_pods::{self, has_pod_object, object_name};
 use crate::state::merge::MergeResult;
@@ -38,7 +39,8 @@ pub(crate) struct LocalPodAddresses {
     node: Arc<str>,
     /// The CIDRs of all pods of the default network.
     pod_cidrs: Arc<[IpNet]>,
-    enforces_cilium: bool,
+    /// The cluster's name, if Cilium's policies are on.
+    cilium_cluster: Option<Arc<str>>,
 }
 
 impl LocalPodAddresses {
@@ -88,7 +90,8 @@ impl LocalPodAddresses {
             node: config.node.name.as_str().into(),
             pod_cidrs: (config.networks.first())
                 .map_or_else(Arc::default, |it| it.cluster_prefixes[..].into()),
-            enforces_cilium: config.cilium_policies,
+            cilium_cluster: (config.cilium_policies)
+                .then(|| config.cilium_cluster_name.as_str().into()),
         }
     }
 
@@ -98,7 +101,8 @@ impl LocalPodAddresses {
     pub(crate) fn apply_to(&self, source: &Cluster, former: &BTreeSet<ObjectName>) -> Cluster {
         let mut cluster = source.clone();
         cluster.pod_cidrs = Arc::clone(&self.pod_cidrs);
-        cluster.cilium.is_off = !self.enforces_cilium;
+        cluster.cilium.is_off = self.cilium_cluster.is_none();
+        cluster.cilium.cluster_name.clone_from(&self.cilium_cluster);
         for name in former.iter().filter(|name| !self.known.contains_key(name)) {
             if let Some(pod) = cluster.pods.get_mut(name) {
                 let addresses = &mut Arc::make_mut(pod).addresses;
@@ -229,8 +233,8 @@ pub(crate) fn policy_view(
     let mut cluster = containers.apply_to(&state.cluster, &former);
     let config = desired.config();
     let mut others = DnsFailover::default();
-    cluster.name_servers =
-        dns_service::server_addresses(config, others.update(config, &state.cluster));
+    let caches = CacheCandidates::read().unwrap_or_default();
+    caches.apply_to(&mut cluster, config, others.update(config, &state.cluster));
     cluster.host = (config.node.name.clone(), host_entity(config));
     let mut view = PolicyView::from(cluster);
     view.nodes.add_routes(&merged.wanted);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use viaduct_api::policy::{
     self as api, EndVerdict, PolicyPeer, PolicyVerdict, PolicyWhy, TierAction, TierRule,
 };
-use viaduct_ir::{PolicyAction, Protocol};
+use viaduct_ir::{PolicyAction, Protocol, ResolvedName};
 use viaduct_model::workload::is_stable_label;
 use viaduct_model::{Cluster, Labels, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, TierDecision};
@@ -55,8 +55,8 @@ impl PolicyView {
         });
         if let Some(name) = &name {
             expired.clear();
-            names.retain(|it| it != name);
-            names.insert(0, Arc::clone(name));
+            names.retain(|it| it.name != *name);
+            names.insert(0, ResolvedName::from(&**name));
         }
         let server = to.pod.as_ref().and_then(|it| cluster.pods.get(it));
         if let Some(((_, client), server)) = on_host[0].zip(server)
@@ -81,7 +81,10 @@ impl PolicyView {
             end.missing_domain_rule = suggested_domain_rule(&connection, &end);
             end
         });
-        let texts = |names: &[Arc<str>]| names.iter().map(ToString::to_string).collect();
+        let texts = |names: &[ResolvedName]| {
+            let distinct = names.chunk_by(|a, b| a.name == b.name);
+            distinct.map(|it| it[0].name.to_string()).collect()
+        };
         Ok(PolicyWhy {
             from: policy_peer(self, &connection.from, on_host[0].map(|(name, _)| name)),
             to: PolicyPeer {
@@ -95,6 +98,38 @@ impl PolicyView {
             allowed: allowed(&evaluations),
             allowed_by_audit: audit.map(|it| allowed(&it)),
             ends: ends.collect(),
+            frontend: port.and_then(|it| self.frontend(&connection.to, it)),
+            may_be_service: connection.to.pod.is_none()
+                && port.is_some()
+                && name.is_none()
+                && !cluster.name_servers.contains(&connection.to.address)
+                && !cluster.has_services(),
+        })
+    }
+
+    /// Describes the destination, if a node DNATs it to a backend.
+    fn frontend(&self, to: &ConnectionEnd, (protocol, port): (Protocol, u16)) -> Option<String> {
+        let node = self.nodes.owner(to);
+        let service = self.services.iter().find_map(|(name, service)| {
+            let mut addresses = service.balanced.iter().chain(&service.external);
+            let has_address = to.pod.is_none() && addresses.any(|it| *it == to.address);
+            let mut ports = service.ports.iter().filter(|it| it.protocol == protocol);
+            if has_address && ports.clone().any(|it| it.port == port) {
+                return Some(format!("a load-balancer or external IP of {name}"));
+            }
+            (node.is_some() && ports.any(|it| it.node_port == Some(port)))
+                .then(|| format!("a NodePort of {name}"))
+        });
+        service.or_else(|| {
+            let node = node?;
+            let mut pods = (self.pods.iter()).filter(|(_, it)| it.node.as_deref() == Some(node));
+            let (name, _) = pods.find(|(_, pod)| {
+                pod.host_ports.iter().any(|it| {
+                    (it.protocol, it.port) == (protocol, port)
+                        && (it.address).is_none_or(|it| it.is_unspecified() || it == to.address)
+                })
+            })?;
+            Some(format!("a hostPort of {name}"))
         })
     }
 }
@@ -220,10 +255,12 @@ fn addresses(cluster: &Cluster, named: &str) -> anyhow::Result<Vec<IpAddr>> {
     Ok(pod.addresses.clone())
 }
 
-/// Returns `address`, or fails if it belongs to a Service.
+/// Returns `address`, or fails if it belongs to a Service and not to a node-local DNS cache.
 fn unless_service(cluster: &Cluster, address: IpAddr) -> anyhow::Result<IpAddr> {
     let mut services = cluster.services.iter();
-    if let Some((name, _)) = services.find(|(_, it)| it.addresses.contains(&address)) {
+    if let Some((name, _)) = services.find(|(_, it)| it.addresses.contains(&address))
+        && !cluster.name_servers.contains(&address)
+    {
         bail!(
             "{address} is the Service {name}: policies apply to its backends, so name one of \
              those pods (viaduct services {name})"
@@ -274,7 +311,7 @@ fn suggested_rule(cluster: &Cluster, connection: &Connection, at: &PolicyEvaluat
 /// Returns the YAML of a rule that would allow the domain name of a server outside the cluster.
 fn suggested_domain_rule(connection: &Connection, at: &EndVerdict) -> Option<String> {
     let is_needed = !at.allowed && connection.to.pod.is_none();
-    let name = quoted(connection.names.first().filter(|_| is_needed)?);
+    let name = quoted(&connection.names.first().filter(|_| is_needed)?.name);
     let (peer, ports) = if at.lacks_cilium_rule() {
         let ports = connection.port.map(|(protocol, port)| {
             let protocol = protocol.to_string().to_uppercase();

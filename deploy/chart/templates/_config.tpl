@@ -12,6 +12,7 @@
 {{- if $values.policies.cilium }}
   {{- if not $values.policies.enabled }}{{ fail "policies.cilium needs policies.enabled=true" }}{{ end }}
   {{- $_ := set $tables.kubernetes "cilium_policies" true }}
+  {{- with $values.policies.ciliumClusterName }}{{ $_ := set $tables.kubernetes "cilium_cluster_name" . }}{{ end }}
 {{- end }}
 {{- with $values.policies.domains }}
   {{- $_ := set $tables "domains" (dict
@@ -19,6 +20,8 @@
     "max_per_pod" .maxPerPod
     "max_per_namespace" .maxPerNamespace
     "proxy_port" .proxyPort
+    "dns_service" .dnsService
+    "reject_code" .rejectCode
   ) }}
 {{- end }}
 {{- if $values.nativeRouting.enabled }}{{ $_ := set $tables.underlay "routing" "auto" }}{{ end }}
@@ -35,6 +38,8 @@
 {{- if $values.loadBalancer.enabled }}
   {{- $pools := $values.loadBalancer.pools | default nil | required "loadBalancer.enabled needs at least one entry in loadBalancer.pools" }}
   {{- $_ := set $tables "load_balancer" (dict "pools" $pools) }}
+  {{- $onCordon := $values.loadBalancer.onCordon | default "move-bgp" }}
+  {{- if ne $onCordon "move-bgp" }}{{ $_ := set $tables.load_balancer "on_cordon" $onCordon }}{{ end }}
 {{- end }}
 {{- with (include "viaduct.bgp" . | fromJson).table }}{{ $_ := set $tables "bgp" . }}{{ end }}
 {{- if $values.ingress.enabled }}
@@ -64,16 +69,20 @@
   "kubernetes.services" "services.enabled"
   "kubernetes.policies" "policies.enabled"
   "kubernetes.cilium_policies" "policies.cilium"
+  "kubernetes.cilium_cluster_name" "policies.ciliumClusterName"
   "domains.min_ttl_s" "policies.domains.minTTLSeconds"
   "domains.max_per_pod" "policies.domains.maxPerPod"
   "domains.max_per_namespace" "policies.domains.maxPerNamespace"
   "domains.proxy_port" "policies.domains.proxyPort"
+  "domains.dns_service" "policies.domains.dnsService"
+  "domains.reject_code" "policies.domains.rejectCode"
   "kubernetes.flannel" "flannelMigration.enabled"
   "kubernetes.servers" "apiServers"
   "underlay.routing" "nativeRouting.enabled"
   "encryption.mode" "encryption.mode"
   "slow_path.masquerade" "masquerade.enabled"
   "load_balancer.pools" "loadBalancer.pools"
+  "load_balancer.on_cordon" "loadBalancer.onCordon"
   "bgp.peers" "bgp.peers"
   "bgp.advertisements" "bgp.advertisements"
   "ingress.namespaces" "ingress.namespaces"

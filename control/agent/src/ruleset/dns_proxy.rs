@@ -2,19 +2,24 @@
 //!
 //! **To the proxy.** The queries are DNATed only while the proxy's heartbeat is current. UDP queries
 //! then have their own conntrack zone, so a long-lived socket follows each change, as in
-//! [`dns`](super::dns).
+//! [`dns`](super::dns). A zone also keeps a query tracked, and so NATed, beside NodeLocal DNSCache:
+//! NOTRACK skips a packet that has a conntrack template. TCP gets the default zone for that reason.
 //!
 //! **To the server.** The proxy marks its queries, and SNAT gives them the pod's address. The
 //! server and its policies therefore see the real client.
 
+use std::collections::BTreeSet;
+
 use viaduct_fib::{CONNTRACK_MARK, DNS_CLIENT_MARKS, DNS_PROXY_HEARTBEAT};
 use viaduct_ir::DnsProxyPlan;
 use viaduct_nftables::Field::{
-    CtSaddr, CtStatus, Daddr, Dport, IpFamily, L4Proto, Mark, Saddr, UdpDport,
+    CtSaddr, CtStatus, Daddr, Dport, IpFamily, L4Proto, Mark, Oifname, Saddr,
 };
 use viaduct_nftables::{
-    Chain, Direction, Expr, Family, Hook, Key, Rule, Set, SourcePort, Table, Value, priority,
+    Chain, Direction, Expr, Family, Hook, Key, Rule, RuleDrop, Set, SourcePort, Table, Value,
+    priority,
 };
+use viaduct_policy::ruleset::{CHECK_RELAYED_QUERY, SELECT_QUERIES};
 
 use super::dns::DNS_PORT;
 use super::dns_liveness::{add_crash_chains, add_heartbeat, alive_key};
@@ -23,6 +28,10 @@ use crate::options::NetworkOptions;
 
 const ALIVE: &str = "dns_proxy_alive";
 const ZONE: u16 = 0x7665;
+const TRACK: &str = "dns_proxy_track";
+const REDIRECT: &str = "dns_proxy_redirect";
+/// The mark bit that kube-proxy adds to a packet that it DNATs.
+const MASQUERADE_BIT: u32 = 1 << 14;
 
 /// Adds the chains, which run before those of the DNS server, of Services and of source NAT. If the
 /// kernel `lacks_zones`, an active UDP flow keeps its path.
@@ -47,7 +56,10 @@ pub(super) fn fill(
 }
 
 fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {
-    let (mut zone, mut dnat) = (Vec::new(), Vec::new());
+    let mut ports: BTreeSet<_> = plan.frontends.keys().map(|it| (it.port, it.port)).collect();
+    ports.extend(plan.clients.iter().flat_map(|it| &it.ports));
+    let select = Rule::new().jump(SELECT_QUERIES);
+    let (mut zone, mut dnat, mut targets) = (Vec::new(), Vec::new(), vec![select.clone()]);
     for &proxy in &plan.listen {
         let family = Family::of(proxy.ip());
         let key = [Saddr(family), L4Proto];
@@ -61,25 +73,26 @@ fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {
                 .iter()
                 .filter(|it| Family::of(**it) == family)
             {
-                for server in &client.servers {
-                    let key = Key::new(source).and(server.protocol);
+                for protocol in client.protocols(|_| true) {
+                    let key = Key::new(source).and(protocol);
                     table.insert(&set, key.element());
                     table.insert(&map, key.maps_to(proxy));
                 }
             }
         }
-        let frontends = plan.frontends.iter().copied();
         let query = Rule::new()
-            .is_any_of(
-                Daddr(family),
-                frontends.filter(|it| Family::of(*it) == family),
-            )
+            .is_any_of(Dport, ports.iter().map(|it| Value::range(it.0, it.1)))
             .in_set(key, set)
             .in_set(alive_key(), ALIVE);
-        let over_udp = Rule::new().is(UdpDport, DNS_PORT).then(&query);
-        zone.extend((!lacks_zones).then(|| over_udp.set_original_zone(ZONE)));
-        let query = Rule::new().is(Dport, DNS_PORT).then(&query);
-        dnat.push(query.dnat(family, Expr::map(key, map)));
+        zone.extend((!lacks_zones).then(|| query.clone().goto(TRACK)));
+        dnat.push(query.goto(REDIRECT));
+        targets.push(Rule::new().dnat(family, Expr::map(key, map)));
+    }
+    table.add_chain(REDIRECT, Chain::new(targets));
+    if !lacks_zones {
+        let [udp, tcp] = [(Value::UDP, ZONE), (Value::TCP, 0)]
+            .map(|(protocol, zone)| Rule::new().is(L4Proto, protocol).set_original_zone(zone));
+        table.add_chain(TRACK, Chain::new([select, udp, tcp]));
     }
     let zone = Chain::filter(Hook::Prerouting, priority::RAW - 1, zone);
     table.add_chain("dns_proxy_zone", zone);
@@ -89,25 +102,39 @@ fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {
 
 fn restore_sources(table: &mut Table, network: &NetworkOptions, plan: &DnsProxyPlan) {
     let mask = !(DNS_CLIENT_MARKS.end - DNS_CLIENT_MARKS.start - 1);
-    let unmarked = Rule::new().is_not(Mark.masked(mask), DNS_CLIENT_MARKS.start);
+    let unmarked = Rule::new().is_not(Mark.masked(mask & !MASQUERADE_BIT), DNS_CLIENT_MARKS.start);
     let mut snat = vec![unmarked.accept()];
-    // A server outside the pod network has no route back to the pod.
-    snat.extend(Family::ALL.map(|family| {
-        let pods = of_family(&network.cluster_prefixes, family);
-        Rule::new().is_none_of(Daddr(family), pods).accept()
-    }));
     let mut check = snat.clone();
+    // A server outside the pod network has no route back to the pod.
+    let outside = Family::ALL.map(|family| {
+        Rule::new().is_none_of(Daddr(family), of_family(&network.cluster_prefixes, family))
+    });
+    let on_node = Rule::new().is(Oifname, Value::interface("lo"));
+    for server in outside.into_iter().chain([on_node]) {
+        snat.push(server.clone().accept());
+        // The query has the node's address, with which it must not pass for a tunnel packet.
+        let other_port = server.clone().is_not(Dport, network.udp_port);
+        check.extend([
+            server.is(Dport, DNS_PORT).accept(),
+            (other_port.is_not(CtStatus.masked(Value::DNAT), Value::DNAT)).accept(),
+        ]);
+    }
     for client in &plan.clients {
         for &source in &client.addresses {
-            let marked = (Rule::new().is(Mark, client.mark)).is(IpFamily, Family::of(source));
+            let marked = (Rule::new().is(Mark.masked(!MASQUERADE_BIT), client.mark))
+                .is(IpFamily, Family::of(source));
             snat.push(marked.clone().snat(source, SourcePort::Preserved));
             // This mark makes the eBPF programs pass the response to the kernel, not to the pod.
             let translated = marked.is(Saddr(Family::of(source)), source);
-            check.push(translated.set(Mark, CONNTRACK_MARK).accept());
+            check.push(
+                translated
+                    .set(Mark, CONNTRACK_MARK)
+                    .goto(CHECK_RELAYED_QUERY),
+            );
         }
     }
     // The query has matched the conntrack entry of an earlier socket. The proxy opens another.
-    check.push(Rule::new().counter().drop());
+    check.push(Rule::new().drop(RuleDrop::DnsPortInUse));
     let snat = Chain::nat(Hook::Postrouting, priority::SRCNAT - 6, snat);
     table.add_chain("dns_proxy_snat", snat);
     let check = Chain::filter(Hook::Postrouting, priority::SRCNAT + 5, check);

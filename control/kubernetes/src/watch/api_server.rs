@@ -221,13 +221,11 @@ async fn watch_policies(watcher: ReflectorFactory<'_>, enforces_cilium: bool) {
     );
 }
 
-/// Watches only the Service of the cluster's DNS and its EndpointSlices, for the DNS proxy.
+/// Watches the Services and EndpointSlices in the namespace of the cluster's DNS, for the DNS proxy.
 async fn watch_dns_service(watcher: ReflectorFactory<'_>) {
-    let [namespace, name] = DNS_SERVICE;
-    let in_namespace = format!("metadata.namespace={namespace}");
-    let service = ListParams::default().fields(&format!("metadata.name={name},{in_namespace}"));
-    let slices = ListParams::default().fields(&in_namespace);
-    let slices = slices.labels(&format!("kubernetes.io/service-name={name}"));
+    let [namespace, _] = DNS_SERVICE;
+    let service = ListParams::default().fields(&format!("metadata.namespace={namespace}"));
+    let slices = service.clone();
     let owns = |it: &ObjectName| *it.namespace == *namespace;
     tokio::join!(
         watcher.selected::<ServiceObject>("services of DNS", service, |_| true),

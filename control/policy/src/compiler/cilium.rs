@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_ir::{DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
+use viaduct_ir::{DirectionRules, DnsRule, PolicyAction, DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
 use viaduct_model::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules};
 use viaduct_model::{
     Cluster, NamedPort, ObjectName, Pod, PolicyRule, PortMatch, RulePeer, RulePort, Selector,
@@ -50,6 +50,21 @@ impl<'a> SelectingSpec<'a> {
     pub(crate) fn rules(&self, direction: Direction) -> &'a CiliumRules {
         let spec = &self.policy.specs[self.key.1];
         direction.select(&spec.ingress, &spec.egress)
+    }
+
+    /// Returns the value of [`DomainSet::policy`].
+    fn policy_id(&self) -> Arc<str> {
+        format!("{}/{}", self.key.0.namespace, self.key.0.name).into()
+    }
+
+    /// Marks the domain peers in `compiled` as this policy's.
+    pub(crate) fn own(&self, mut compiled: Vec<RuleMatch>) -> Vec<RuleMatch> {
+        for peers in compiled.iter_mut().flat_map(|it| &mut it.peers) {
+            if let PolicyPeers::Domains(set) = peers {
+                Arc::make_mut(set).policy = Some(self.policy_id());
+            }
+        }
+        compiled
     }
 
     /// Returns the policy's kind and name, and the spec's number if there are several.
@@ -123,14 +138,72 @@ impl SubjectCompiler<'_> {
         all
     }
 
-    /// Compiles the parts of a rule that allow only some DNS queries.
-    pub(crate) fn dns_filters(&mut self, rule: &CiliumRule) -> Vec<(RuleMatch, Arc<DomainSet>)> {
-        let mut all = Vec::new();
-        for (ports, names) in &rule.dns_filters {
-            let names = Arc::new(DomainSet::new(names));
-            let servers = self.with_ports(rule, Some(ports), false).into_iter();
-            all.extend(servers.map(|it| (it, Arc::clone(&names))));
+    /// Appends the allow rules of NetworkPolicies and of `specs`. As in Cilium, a DNS filter yields
+    /// to a rule that lists its port, but not to a rule without ports.
+    pub(crate) fn add_allow_rules<'r>(
+        &mut self,
+        rules: &mut DirectionRules,
+        standard: impl Iterator<Item = &'r PolicyRule>,
+        specs: &[SelectingSpec<'_>],
+    ) {
+        let filters = rules.dns_rules.iter().filter(|it| it.names.is_some());
+        let filters: Vec<_> = filters.map(|it| (PolicyAction::Deny, it.servers.clone())).collect();
+        let group = |has_ports: bool| usize::from(!has_ports && !filters.is_empty());
+        let mut allowed = [Vec::new(), Vec::new()];
+        for rule in standard {
+            allowed[group(rule.ports.is_some())].extend(self.standard(rule));
         }
+        for spec in specs {
+            for rule in &spec.rules(self.direction).allow {
+                allowed[group(rule.ports.is_some())].extend(spec.own(self.cilium(rule, false)));
+            }
+        }
+        let [before, after] = allowed.map(|mut all: Vec<RuleMatch>| {
+            // Consecutive rules with equal exclusions can share nftables sets.
+            all.sort_by(|a, b| a.excluded.cmp(&b.excluded));
+            all.into_iter().map(|it| (PolicyAction::Accept, it))
+        });
+        rules.regular.extend(before);
+        if !filters.is_empty() {
+            rules.before_dns_filters = rules.regular.len();
+            rules.regular.extend(filters.into_iter().chain(after));
+        }
+    }
+
+    /// Compiles the `rules.dns` of `specs`. They restrict names only if the pod `is_isolated`.
+    pub(crate) fn dns_rules(&mut self, specs: &[SelectingSpec<'_>], is_isolated: bool) -> Vec<DnsRule> {
+        let mut all = Vec::new();
+        for spec in specs {
+            for rule in &spec.rules(self.direction).allow {
+                let filters = rule.dns_filters.iter().map(|(ports, names)| {
+                    (ports, is_isolated.then(|| Arc::new(DomainSet::new(names))))
+                });
+                let any_name = (!rule.dns_ports.is_empty()).then_some((&rule.dns_ports, None));
+                for (ports, names) in filters.chain(any_name) {
+                    let servers = self.dns_servers(rule, ports).into_iter();
+                    all.extend(servers.map(|servers| DnsRule {
+                        servers,
+                        names: names.clone(),
+                        policy: spec.policy_id(),
+                    }));
+                }
+            }
+        }
+        all
+    }
+
+    /// Compiles the servers of a rule that has `rules.dns` for `ports`. A range that includes port
+    /// 53 stands for that port, so that the proxy gets no other traffic.
+    pub(crate) fn dns_servers(&mut self, rule: &CiliumRule, ports: &[RulePort]) -> Vec<RuleMatch> {
+        let mut ports = ports.to_vec();
+        ports.retain(|it| it.protocol != Protocol::Sctp);
+        for port in &mut ports {
+            if matches!(port.which, PortMatch::Numbers(..=DNS_PORT, DNS_PORT..)) {
+                port.which = PortMatch::Numbers(DNS_PORT, DNS_PORT);
+            }
+        }
+        let mut all = self.with_ports(rule, Some(&ports), false);
+        all.retain(|it| !it.peers.iter().any(|it| matches!(it, PolicyPeers::Domains(_))));
         all
     }
 
@@ -185,6 +258,9 @@ impl SubjectCompiler<'_> {
         {
             all.extend(dns_match(servers, ports));
         }
+        let mut caches = self.direction.select(&[][..], &self.pods.dns_caches).to_vec();
+        caches.retain(|it| external.contains(&block((*it).into())));
+        all.extend(dns_match(&caches, ports));
         // Only pods have named ports.
         let ports = ports.map(|it| resolve_ports(it, self.direction.select(self.ports, &[])));
         for it in

@@ -2,14 +2,14 @@
 //! seconds.
 //!
 //! An address admits new connections until it expires. It then admits only the open ones, until a
-//! sweep finds none.
+//! sweep finds none. For `toFQDNs`, it admits new ones until that sweep too.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use viaduct_ir::DomainSet;
+use viaduct_ir::{DomainSet, ResolvedName};
 use viaduct_model::ObjectName;
 use viaduct_nftables::Table;
 
@@ -47,14 +47,14 @@ pub enum Limit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LearnedAddress {
     /// The name that has the address.
-    pub name: Arc<str>,
+    pub name: ResolvedName,
     /// The address.
     pub address: IpAddr,
     /// The time from which it admits no new connections.
     pub expires: u64,
 }
 
-type Key = (IpAddr, Arc<str>);
+type Key = (IpAddr, ResolvedName);
 
 #[derive(Clone, Debug)]
 struct Entry {
@@ -92,8 +92,8 @@ struct PodEntries {
     last_eviction: Option<(Limit, u64)>,
 }
 
-fn matching<'a>(lists: &'a DomainLists, name: &'a str) -> impl Iterator<Item = u32> + 'a {
-    let lists = lists.iter().filter(|(_, set)| set.contains(name));
+fn matching<'a>(lists: &'a DomainLists, name: &'a ResolvedName) -> impl Iterator<Item = u32> + 'a {
+    let lists = lists.iter().filter(|(_, set)| set.admits(name));
     lists.map(|(number, _)| *number)
 }
 
@@ -204,8 +204,8 @@ impl LearnedAddresses {
 
     /// Returns the numbers of the `lists` that have each name. This is the slow part of
     /// [`Self::set_pod`], and needs no access to the store.
-    pub fn match_names(lists: &DomainLists, names: Vec<Arc<str>>) -> HashMap<Arc<str>, Vec<u32>> {
-        let numbers = |name: Arc<str>| (Arc::clone(&name), matching(lists, &name).collect());
+    pub fn match_names(lists: &DomainLists, names: Vec<ResolvedName>) -> HashMap<ResolvedName, Vec<u32>> {
+        let numbers = |name: ResolvedName| (name.clone(), matching(lists, &name).collect());
         names.into_iter().map(numbers).collect()
     }
 
@@ -216,7 +216,7 @@ impl LearnedAddresses {
         &mut self,
         name: &ObjectName,
         (addresses, lists): (&[IpAddr], DomainLists),
-        mut matches: HashMap<Arc<str>, Vec<u32>>,
+        mut matches: HashMap<ResolvedName, Vec<u32>>,
         now: u64,
     ) {
         self.forget(|other, it| {
@@ -229,7 +229,7 @@ impl LearnedAddresses {
         pod.former_lists.truncate(MAX_FORMER_LISTS);
         (pod.addresses, pod.changed) = (addresses.to_vec(), now);
         for (key, mut entry) in entries {
-            let current = (matches.entry(Arc::clone(&key.1)))
+            let current = (matches.entry(key.1.clone()))
                 .or_insert_with(|| matching(&pod.lists, &key.1).collect());
             if pod.size + current.len() > self.limits.per_pod {
                 pod.last_eviction = Some((Limit::Pod, now));
@@ -251,7 +251,7 @@ impl LearnedAddresses {
     /// that are new or expire later than they did, and a version of the sets that allows all.
     pub fn learn(
         &mut self,
-        (name, domain): (&ObjectName, &Arc<str>),
+        (name, domain): (&ObjectName, &ResolvedName),
         addresses: impl IntoIterator<Item = (IpAddr, u64)>,
         now: u64,
     ) -> (Vec<LearnedAddress>, u64) {
@@ -266,7 +266,7 @@ impl LearnedAddresses {
         // Further addresses would only evict the first ones.
         let room = self.limits.per_pod.min(self.limits.per_namespace) / weight;
         for (index, (address, expires)) in addresses.into_iter().enumerate() {
-            let key = (address, Arc::clone(domain));
+            let key = (address, domain.clone());
             let known = self.pods[name].entries.get(&key).map(|it| it.expires);
             let fits = known.is_some()
                 || (index < room && self.make_room(name, weight, !lists.is_empty(), now));
@@ -291,7 +291,7 @@ impl LearnedAddresses {
             };
             version = version.max(pod.insert(key, entry, &mut self.elements));
             changed.extend((known != Some(expires)).then(|| LearnedAddress {
-                name: Arc::clone(domain),
+                name: domain.clone(),
                 address,
                 expires,
             }));
@@ -378,13 +378,19 @@ impl LearnedAddresses {
     ) -> impl Iterator<Item = LearnedAddress> + use<'a> {
         let first = peer.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let pod = self.pods.get(pod).into_iter();
-        pod.flat_map(move |it| it.entries.range((first, Arc::default())..))
+        pod.flat_map(move |it| it.entries.range((first, ResolvedName::default())..))
             .take_while(move |(key, _)| peer.is_none_or(|it| it == key.0))
             .map(|((address, name), entry)| LearnedAddress {
-                name: Arc::clone(name),
+                name: name.clone(),
                 address: *address,
                 expires: entry.expires,
             })
+    }
+
+    /// Returns whether a pod has `name` in `toFQDNs`, where an address outlives its expiry.
+    pub fn outlives_expiry(&self, pod: &ObjectName, name: &ResolvedName) -> bool {
+        let mut sets = self.pods.get(pod).into_iter().flat_map(|it| it.lists.values());
+        sets.any(|it| it.policy.is_some() && it.admits(name))
     }
 
     /// Returns the number of addresses, as the limits count them.

@@ -9,4 +9,4 @@ mod planner;
 mod tests;
 
 pub use self::learned::{DomainLists, LearnedAddress, LearnedAddresses, Limit, Limits};
-pub use self::planner::{ClusterDns, DnsPlanner};
+pub use self::planner::DnsPlanner;

@@ -6,20 +6,9 @@ use std::sync::Arc;
 
 use viaduct_fib::DNS_CLIENT_MARKS;
 use viaduct_ir::{
-    DnsAccess, DnsClient, DnsProxyPlan, DomainSet, Policies, Protocol, ReachableDnsServer,
+DnsAccess, DnsClient, DnsProxyPlan, DnsRule, DomainSet, PodSets, Policies, PolicyPeers, Protocol,
 };
 use viaduct_model::{ObjectName, Objects, Pod};
-
-/// The cluster's DNS, as one node sees it.
-#[derive(Debug, Default)]
-pub struct ClusterDns {
-    /// The addresses of the node's DNS proxy.
-    pub proxy: Vec<SocketAddr>,
-    /// The addresses at whose port 53 pods query.
-    pub frontends: Vec<IpAddr>,
-    /// The servers behind the frontends. Only their responses are trusted.
-    pub servers: Vec<(Protocol, SocketAddr)>,
-}
 
 /// An incremental compiler of the [`DnsProxyPlan`].
 #[derive(Debug, Default)]
@@ -36,11 +25,13 @@ pub struct DnsPlanner {
 impl DnsPlanner {
     /// Returns the plan for `local_pods`, or `None` if no pod has ever needed the proxy. An empty
     /// plan keeps the proxy's base chains, because removing them would rewrite the whole table.
+    ///
+    /// `servers` gets the ports of all `rules.dns`, and returns a plan without clients.
     pub fn update(
         &mut self,
         policies: &Policies,
         local_pods: &Objects<ObjectName, Pod>,
-        dns: impl FnOnce() -> ClusterDns,
+        servers: impl FnOnce(BTreeSet<u16>) -> DnsProxyPlan,
     ) -> Option<Arc<DnsProxyPlan>> {
         if self.policies.isolated != policies.isolated || self.policies.audited != policies.audited
         {
@@ -51,23 +42,26 @@ impl DnsPlanner {
             return None;
         }
         self.marks.retain(|name, _| local_pods.contains_key(name));
-        let dns = dns();
+        let all_ports = self.domains.keys().flat_map(|it| ports(policies, *it));
+        let mut plan = servers(all_ports.map(|it| it.0).collect());
         let clients = local_pods.iter().filter_map(|(name, pod)| {
-            let servers = dns.servers.iter();
-            Some(Arc::new(DnsClient {
-                domains: self.domains.get(pod.addresses.first()?)?.clone(),
+            let first = *pod.addresses.first()?;
+            let mut client = DnsClient {
+                domains: self.domains.get(&first)?.clone(),
                 mark: self.mark(name)?,
                 namespace: Arc::clone(&name.namespace),
                 name: Arc::clone(&name.name),
                 addresses: pod.addresses.clone(),
-                servers: (servers.filter_map(|it| reachable(policies, pod, *it))).collect(),
-            }))
+                ports: ports(policies, first).collect(),
+                ..DnsClient::default()
+            };
+            for &source in &pod.addresses {
+                add_servers(&mut client, source, policies, &plan);
+            }
+            Some(Arc::new(client))
         });
-        Some(Arc::new(DnsProxyPlan {
-            clients: clients.collect(),
-            listen: dns.proxy,
-            frontends: dns.frontends,
-        }))
+        plan.clients = clients.collect();
+        Some(Arc::new(plan))
     }
 
     /// Returns a pod's packet mark. Marks are allocated in rotation, so that the proxy and nftables
@@ -93,7 +87,7 @@ fn domains_by_pod(policies: &Policies) -> BTreeMap<IpAddr, BTreeSet<Arc<DomainSe
         };
         let domains: &Vec<_> = (by_rules.entry(Arc::as_ptr(rules)))
             .or_insert_with(|| rules.domains().cloned().collect());
-        if !domains.is_empty() || !rules.dns_filters.is_empty() {
+        if !domains.is_empty() || !rules.dns_rules.is_empty() {
             let own = by_pod.entry(*address).or_default();
             own.extend(domains.iter().cloned());
         }
@@ -101,30 +95,42 @@ fn domains_by_pod(policies: &Policies) -> BTreeMap<IpAddr, BTreeSet<Arc<DomainSe
     by_pod
 }
 
-/// Evaluates the pod's egress rules, and a local server's ingress rules. nftables applies neither
-/// to the proxy's queries. A remote server's node sees the pod's address, and evaluates it.
-fn reachable(
-    policies: &Policies,
-    pod: &Pod,
-    (protocol, address): (Protocol, SocketAddr),
-) -> Option<ReachableDnsServer> {
-    let mut sources = pod.addresses.iter().copied();
-    let source = sources.find(|it| it.is_ipv4() == address.is_ipv4() && *it != address.ip())?;
-    let [enforced, audited] = [&policies.isolated, &policies.audited].map(|preferred| {
-        let rules = |pod: IpAddr| preferred.get(&pod).or_else(|| policies.isolated.get(&pod));
-        let ingress = rules(address.ip()).and_then(|it| it.ingress.as_ref());
-        if ingress.is_some_and(|it| !it.accepts(&policies.sets, source, protocol, address.port())) {
-            return DnsAccess::Denied;
+fn ports(policies: &Policies, pod: IpAddr) -> impl Iterator<Item = (u16, u16)> {
+    let ports = policies.dns_rules(pod).flat_map(|it| it.servers.ports.iter().flatten());
+    ports.map(|it| (it.first, it.last))
+}
+
+/// Evaluates the frontends and the `rules.dns` for one address of a pod.
+fn add_servers(client: &mut DnsClient, source: IpAddr, policies: &Policies, plan: &DnsProxyPlan) {
+    let frontends = plan.frontends.keys();
+    for &at in frontends.filter(|it| it.address.is_ipv4() == source.is_ipv4()) {
+        if let Some(server) = policies.dns_servers(plan, source, at).next() {
+            client.has_server |= at.protocol == Protocol::Udp;
+            client.frontends.insert(at, server);
         }
-        let egress = rules(source).and_then(|it| it.egress.as_ref());
-        egress.map_or(DnsAccess::All, |it| {
-            it.dns_access(&policies.sets, protocol, address)
-        })
+    }
+    let sets = &policies.sets;
+    client.has_server |= policies.dns_rules(source).any(|it| sample(it, sets).is_some());
+    let Some(egress) = policies.isolated.get(&source).and_then(|it| it.egress.as_ref()) else {
+        return;
+    };
+    for rule in egress.dns_rules.iter().filter(|it| it.names.is_some()) {
+        let known = client.frontends.iter().map(|it| (it.0.protocol, it.1.address));
+        client.has_lifted_filter |= known.chain(sample(rule, sets)).any(|(protocol, server)| {
+            rule.covers(sets, protocol, server)
+                && egress.dns_access(sets, protocol, server) == DnsAccess::All
+        });
+    }
+}
+
+/// Returns one of a rule's UDP servers.
+fn sample(rule: &DnsRule, sets: &PodSets) -> Option<(Protocol, SocketAddr)> {
+    let port = (rule.servers.ports.iter().flatten()).find(|it| it.protocol == Protocol::Udp)?;
+    let address = rule.servers.peers.iter().find_map(|peers| match peers {
+        PolicyPeers::All => Some(IpAddr::from([0_u8; 4])),
+        PolicyPeers::Block { prefix, .. } => Some(prefix.addr()),
+        PolicyPeers::Pods(key) => sets.get(key)?.get_min().copied(),
+        PolicyPeers::Domains(_) => None,
     });
-    (enforced != DnsAccess::Denied).then_some(ReachableDnsServer {
-        protocol,
-        address,
-        enforced,
-        audited,
-    })
+    Some((port.protocol, SocketAddr::new(address?, port.first)))
 }

@@ -39,13 +39,17 @@ impl DomainNumbers {
     }
 }
 
-/// Returns the matches for the servers that the domain peers with this `number` allow.
-pub(super) fn matches(variant: ChainVariant, family: Family, number: u32) -> Vec<Rule> {
+/// Returns the matches for the servers that the domain peers `set`, with this `number`, allow.
+pub(super) fn matches(variant: ChainVariant, family: Family, set: &DomainSet, number: u32) -> Vec<Rule> {
     let [pod, peer] = [PeerRole::Client, PeerRole::Server].map(|it| variant.address(it, family));
     let key = [Constant(number), pod, peer];
     let [known, valid] = SETS.map(|set| Rule::new().in_set(key, for_family(set, family)));
     // Chains sort their rules. This match puts a rule before the one for flows between pods.
     let first = Rule::new().is(IpFamily, family);
+    if set.policy.is_some() {
+        // As in Cilium, an address admits new connections while it is in use.
+        return vec![first.then(&known)];
+    }
     // Neither conntrack nor the flow table records a connection that was never allowed.
     let is_tracked = first.clone().has_flag(CtStatus, Value::CONFIRMED);
     vec![

@@ -27,6 +27,7 @@ mod rule_chains;
 mod size_tests;
 #[cfg(test)]
 mod testing;
+mod untracked;
 mod variant;
 
 use std::collections::BTreeMap;
@@ -42,12 +43,14 @@ use viaduct_nftables::{Element, Family, Key, Set, Table};
 pub use self::base_chains::FROM_POD;
 use self::base_chains::{base_chains, forward_hook};
 pub use self::connection_state::UNTRACK_INVALID;
+pub use self::dns_proxy::{CHECK_RELAYED_QUERY, SELECT_QUERIES};
 use self::domain_sets::DomainElements;
 use self::granted::FirstChains;
 pub use self::ipvs::FROM_POD_BEFORE_IPVS;
 use self::names::{ISOLATED, PERMITTED, SELECTED, SELF_PAIRS, for_family};
 use self::pod_chains::PodChains;
 use self::rule_chains::RuleSets;
+pub use self::untracked::UNTRACKED_FLOWS;
 use self::variant::ChainVariant;
 use crate::tables::TableCompiler;
 
@@ -79,7 +82,7 @@ pub struct PolicyRules {
     /// arbitrary value.
     generation: u32,
     /// The policy chains of each variant.
-    chains: [PodChains; 3],
+    chains: [PodChains; 4],
     sets: RuleSets,
     /// The chains that do not depend on the policies.
     base_chains: Table,
@@ -136,7 +139,7 @@ impl PolicyRules {
         self.sets.pods.add_to(&mut table);
         table.add_set(PERMITTED, offload::permitted_marks(self.generation));
         if let Some(plan) = &self.policies.dns_proxy {
-            dns_proxy::admit_clients(&mut table, plan);
+            dns_proxy::fill(&mut table, plan);
         }
         if self.policies.dns_proxy.is_some() || !self.sets.domains.by_set.is_empty() {
             table.merge(&DomainElements::default().table());
@@ -161,7 +164,8 @@ impl PolicyRules {
         let mut isolated = policies.isolated.iter();
         let mut stricter = isolated.any(|(pod, by)| self.policies.isolated.get(pod) != Some(by));
         let audits_changed = self.policies.audited != policies.audited;
-        if self.policies.isolated != policies.isolated || audits_changed {
+        let proxy_starts = self.policies.dns_proxy.is_none() && policies.dns_proxy.is_some();
+        if self.policies.isolated != policies.isolated || audits_changed || proxy_starts {
             self.update_local_pods(policies);
         }
         stricter |= self.sets.pods.update(&policies.sets);
@@ -339,7 +343,7 @@ mod tests {
         assert!(!rules.update(&Arc::default(), &cluster));
         let script = rules.ruleset().table.script_from(&before);
         let script = script.expect("no other table");
-        assert_eq!(script.matches("flush chain").count(), 3, "{script}");
+        assert_eq!(script.matches("flush chain").count(), 4, "{script}");
         assert!(script.contains("ip daddr 10.244.0.0/16 goto policies_begun"));
     }
 

@@ -11,6 +11,7 @@ use viaduct_ir::{DirectionRules, Isolation, Policies};
 use viaduct_nftables::Field::Saddr;
 use viaduct_nftables::{Chain, Family, Key, Set, Table, Verdict};
 
+use super::dns_proxy::proxied_servers;
 use super::granted::FirstChains;
 use super::names::NameAllocator;
 use super::rule_chains::{RenderedRules, Renderer, RuleSets};
@@ -46,6 +47,9 @@ impl PodChains {
         first_chains: &mut FirstChains,
     ) {
         let variant = self.variant;
+        if variant == ChainVariant::DnsQuery && policies.dns_proxy.is_none() {
+            return;
+        }
         for family in Family::ALL {
             for peer in [PeerRole::Client, PeerRole::Server] {
                 let map = Set::verdict_map([Saddr(family)]);
@@ -55,6 +59,7 @@ impl PodChains {
         let pods = match variant {
             ChainVariant::Request | ChainVariant::Reply => &policies.isolated,
             ChainVariant::Audited => &policies.audited,
+            ChainVariant::DnsQuery => &proxied_servers(policies),
         };
         for (address, peer, number) in self.render(pods, sets) {
             first_chains.insert((address, variant, peer), number);

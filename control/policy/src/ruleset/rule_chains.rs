@@ -237,7 +237,7 @@ impl<'a> Renderer<'a> {
                 ChainVariant::Reply => {
                     Some(ICMP_REPLIES[index].iter().find(|it| it.0 == request)?.1)
                 }
-                ChainVariant::Request | ChainVariant::Audited => Some(request),
+                _ => Some(request),
             });
         types.map(move |it| Rule::new().is([IcmpType, Icmpv6Type][index], it))
     }
@@ -269,7 +269,7 @@ impl<'a> Renderer<'a> {
             PolicyPeers::Domains(set) => {
                 let number = self.sets.domains.number(set);
                 let rules = Family::ALL.into_iter().flat_map(|family| {
-                    let rules = domain_sets::matches(self.variant, family, number);
+                    let rules = domain_sets::matches(self.variant, family, set, number);
                     rules.into_iter().map(move |it| (Some(family), it))
                 });
                 rules.collect()

@@ -1,10 +1,10 @@
-//! The three variants of a pod's policy chains, and the packet fields that each one reads.
+//! The variants of a pod's policy chains, and the packet fields that each one reads.
 //!
 //! The chains run after DNAT and before SNAT, so a packet has the client's and the backend's own
 //! addresses in both directions.
 
 use viaduct_nftables::Field::{Daddr, Dport, Saddr, Sport};
-use viaduct_nftables::{Family, Field, Rule};
+use viaduct_nftables::{Family, Field, Rule, Verdict};
 
 use super::connection_state::{clear_reversal, is_ambiguous};
 
@@ -26,16 +26,19 @@ pub(super) enum ChainVariant {
     Reply,
     /// Counts the connections that audit-only policies would deny, by their first packet.
     Audited,
+    /// Returns for the queries that go to the DNS proxy, and ends the base chain for other packets.
+    DnsQuery,
 }
 
 impl ChainVariant {
-    pub(super) const ALL: [Self; 3] = [Self::Request, Self::Reply, Self::Audited];
+    pub(super) const ALL: [Self; 4] = [Self::Request, Self::Reply, Self::Audited, Self::DnsQuery];
 
     pub(super) fn chain_name(self, number: u64) -> String {
         let prefix = match self {
             Self::Request => "policy",
             Self::Reply => "reply",
             Self::Audited => "audit",
+            Self::DnsQuery => "dns_query",
         };
         format!("{prefix}_{number}")
     }
@@ -46,6 +49,7 @@ impl ChainVariant {
             Self::Request => "policies",
             Self::Reply => "replies",
             Self::Audited => "audits",
+            Self::DnsQuery => "dns_queries",
         };
         let direction = match peer {
             PeerRole::Client => "in",
@@ -78,8 +82,9 @@ impl ChainVariant {
         match self {
             Self::Request | Self::Reply => vec![
                 is_ambiguous().then(&clear_reversal()).return_to_caller(),
-                Rule::new().counter().drop(),
+                Rule::new().counter().verdict(Verdict::Drop),
             ],
+            Self::DnsQuery => vec![Rule::new().accept()],
             Self::Audited => vec![Rule::new().counter().return_to_caller()],
         }
     }

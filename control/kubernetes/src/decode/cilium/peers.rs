@@ -1,9 +1,7 @@
 //! The peers of Cilium's rules.
 
 use viaduct_model::cilium::{CiliumPeer, CiliumRule, ObjectMatch, Reference};
-use viaduct_model::{
-    DNS_SERVICE, INGRESS_SERVICE, NAMESPACE_NAME_LABEL, Operator, Requirement, RulePeer, Selector,
-};
+use viaduct_model::{INGRESS_SERVICE, NAMESPACE_NAME_LABEL, RulePeer, Selector};
 
 use super::field::{Field, Parsed};
 use super::selectors::{EndpointSelector, object_selector};
@@ -44,7 +42,7 @@ impl Peers {
     }
 
     fn add_endpoints(&mut self, item: &Field<'_>, is_namespaced: bool) -> Parsed<()> {
-        let it = EndpointSelector::read(item, false)?;
+        let it = EndpointSelector::read(item, false, !self.denies)?;
         it.untested.map_or(Ok(()), Err)?;
         let has_namespace = !it.namespaces.0.is_empty();
         // Cilium limits a selector to pods by adding a term on the namespace, except in these cases.
@@ -111,24 +109,6 @@ impl Peers {
         };
         self.references.push(Reference::CidrGroups(groups, except));
         Ok(())
-    }
-
-    /// Returns whether every peer names the cluster's DNS.
-    pub(super) fn are_cluster_dns(&self) -> bool {
-        let names_dns = |it: &Requirement| match &it.operator {
-            Operator::In(values) => values.iter().all(|it| it == "kube-dns" || it == "coredns"),
-            _ => false,
-        };
-        let is_dns = |peer: &CiliumPeer| match peer {
-            CiliumPeer::Standard(RulePeer::Pods { pods, .. }) => pods.0.iter().any(names_dns),
-            _ => false,
-        };
-        !self.is_any
-            && self.listed.iter().all(is_dns)
-            && self
-                .references
-                .iter()
-                .all(|it| *it == named_service(DNS_SERVICE))
     }
 
     pub(super) fn store_in(self, rule: &mut CiliumRule) {

@@ -48,7 +48,10 @@ pub(super) fn add_ports(
     let ports = ports.list(port)?.concat();
     let (mut conditions, mut names) = (Vec::from(conditions), Vec::new());
     if rules.is_set() {
-        let [dns, others @ ..] = rules.fields(["dns", "http", "kafka", "l7proto", "l7"])?;
+        let [dns, http, others @ ..] = rules.fields(["dns", "http", "kafka", "l7proto", "l7"])?;
+        // An empty HTTP rule matches every request.
+        let is_empty = |it: &Field<'_>| it.fields([]).is_ok();
+        conditions.extend((!http.items()?.iter().any(is_empty)).then_some(http));
         conditions.extend(others);
         names = dns.list(domains)?.concat();
         conditions.extend((!may_filter_dns).then_some(dns));
@@ -60,6 +63,9 @@ pub(super) fn add_ports(
         return Err(item.unsupported("it lists no ports"));
     }
     if names.is_empty() || names.iter().any(|it| it == "*") {
+        if !names.is_empty() {
+            rule.dns_ports.extend_from_slice(&ports);
+        }
         rule.ports.get_or_insert_default().extend(ports);
     } else {
         rule.dns_filters.push((ports, names));

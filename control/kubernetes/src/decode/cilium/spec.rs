@@ -48,7 +48,7 @@ impl SpecDecoder {
     pub(super) fn spec(&mut self, field: &Field<'_>) -> CiliumSpec {
         let (nodes, endpoints) = (field.get("nodeSelector"), field.get("endpointSelector"));
         let no_rules = field.unsupported("it has no rules");
-        let subject = EndpointSelector::read(&endpoints, self.is_namespaced);
+        let subject = EndpointSelector::read(&endpoints, self.is_namespaced, false);
         let subject = subject.unwrap_or_else(|mistake| EndpointSelector {
             untested: Some(mistake),
             ..EndpointSelector::default()
@@ -183,7 +183,7 @@ impl SpecDecoder {
                 }
                 _ => return Err(list.malformed("unknown field")),
             }
-            lists += usize::from(list.is_set());
+            lists += usize::from(list.is_set() && (kind != "FQDNs" || list.has_content()));
             let mistakes = list.each(|item| peers.add(kind, item, self.is_namespaced));
             peers.is_any |= self.report(mistakes, effect("the rule denies every peer")) && denies;
         }
@@ -202,16 +202,17 @@ impl SpecDecoder {
         let (ports, icmps) = (field.get("toPorts"), field.get("icmps"));
         if ports.has_content() || icmps.has_content() {
             rule.ports = Some(Vec::new());
-            peers.is_any |= lists == 0;
+            peers.is_any |= lists == 0 && !field.get("toFQDNs").is_set();
         }
         let mut mistakes = ports.each(|item| add_ports(&mut rule, item, has_domains));
         mistakes.extend(icmps.each(|item| add_icmp_types(&mut rule, item)));
         if self.report(mistakes, effect("the rule denies every port")) && denies {
             rule = CiliumRule::default();
         }
-        if !rule.dns_filters.is_empty() && !peers.are_cluster_dns() {
-            let mistake = ports.unsupported("Viaduct filters only queries to the cluster's DNS");
-            self.report([mistake], "the rule allows no queries to other servers");
+        if !rule.dns_filters.is_empty() && field.get("toFQDNs").has_content() {
+            let mistake =
+                ports.unsupported("Viaduct cannot filter queries to a server in `toFQDNs`");
+            self.report([mistake], "the rule allows no queries");
         }
         peers.store_in(&mut rule);
         Ok(rule)
