@@ -106,7 +106,7 @@ run_bench() {
         [ -n "${VIADUCT_BINARIES:-}" ] || release
         benches/ingress.py "${@:2}"
         ;;
-    bgp | domains | endpoints | idle | map | sizes) script_bench "benches/scale/$1.py" "${@:2}" ;;
+    bfd | bgp | domains | endpoints | idle | map | sizes) script_bench "benches/scale/$1.py" "${@:2}" ;;
     objects) measure large_cluster ;;
     policies) script_bench benches/datapath --rows '^policy|rules' "${@:2}" ;;
     af-xdp) script_bench benches/datapath --rows '^(xsk-|workers-|ovs-..cap$)' "${@:2}" ;;
@@ -119,6 +119,6 @@ run_bench() {
             target/bench/gossip.svg nodes "half, ms" "p99, ms" "all, ms" "idle bytes/s per node"
         echo "wrote target/bench/gossip.svg"
         ;;
-    *) die "unknown benchmark '$1'; choose from: sustained, released, compare, af-xdp, memif, pipeline, ebpf, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, map, bgp, bandwidth, cni, cold" ;;
+    *) die "unknown benchmark '$1'; choose from: sustained, released, compare, af-xdp, memif, pipeline, ebpf, counts, failover, gossip, publication, update, burst, cluster, objects, services, endpoints, sizes, idle, ingress, policies, domains, map, bgp, bfd, bandwidth, cni, cold" ;;
     esac
 }

@@ -103,6 +103,9 @@ SLOW_TESTS = (
     "datapath::conntrack_parity::exchanges_complete_with",
     "datapath::memif::forwarding::in_af_xdp_mode",
     "datapath::qos::dscp_over_ipv6",
+    "lifecycle::cordon_",
+    "lifecycle::dsr_",
+    "lifecycle::snat_layer2",
     "gossip::route_hijacking::trusted_node_cannot_take_over_older_claims",
 )
 # Tests that run while no other does, because their result depends on a worker or a sender getting
@@ -128,6 +131,7 @@ EXCLUSIVE = (
 # The features that Debian 12's Linux 6.1 lacks, each with its first kernel and the tests that need
 # it. An older kernel skips these tests. An entry is the start of a name.
 KERNEL_FEATURES = {
+    ("custom ECMP hashes", "5.14"): ("lifecycle::",),
     ("renaming an interface that is up", "6.2"): ("agent::start::renamed_interfaces_are_followed",),
     ("UDP segmentation in virtio headers", "6.2"): ("datapath::offloads::egress_offloads_match",),
     ("decapsulation to another IP family", "6.4"): (
@@ -160,6 +164,7 @@ KERNEL_FEATURES = {
     ),
     ("direct server return", "6.6"): (
         "bgp::interop::",
+        "lifecycle::dsr_",
         "services::dsr_fragments::",
         "services::dsr_replies::",
         "services::load_balancer::dsr_",
@@ -197,7 +202,7 @@ BENCHMARKS = [
     "cluster --many 10",
     "services --rounds 1",
     *("bandwidth", "burst", "cni", "cold", "failover", "gossip", "ebpf", "idle", "objects", "pipeline"),
-    *("bgp", "domains", "map", "publication", "update"),
+    *("bfd", "bgp", "domains", "map", "publication", "update"),
 ]
 SLOW_CHECKS += [f"env VIADUCT_BENCH_SMOKE=1 ./dev bench {it}" for it in BENCHMARKS]
 # Keeps one CPU busy until its standard input is closed, so it cannot outlive the runner.

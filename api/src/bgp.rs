@@ -38,6 +38,22 @@ pub struct BgpSession {
     pub prefixes: usize,
     /// The first announced prefixes.
     pub announced: Vec<String>,
+    /// The BFD session, or `None` if BFD is off.
+    pub bfd: Option<BfdSession>,
+}
+
+/// This node's BFD session with one router.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BfdSession {
+    /// Whether the session is up.
+    pub up: bool,
+    /// How long the router waits for this node's packets, or 0 while the session is down.
+    pub detection_time_ms: u64,
+    /// How often the session has failed.
+    pub failures: u64,
+    /// The reason why the session is down, or `None` while it is up or starting.
+    pub error: Option<String>,
 }
 
 impl fmt::Display for BgpSession {
@@ -57,6 +73,13 @@ impl fmt::Display for BgpSession {
                 f,
                 "; no graceful restart, so restarting the agent removes the routes"
             )?;
+        }
+        match &self.bfd {
+            Some(it) if it.up => {
+                write!(f, "; BFD detects a failure in {} ms", it.detection_time_ms)?
+            }
+            Some(_) => write!(f, "; BFD is down")?,
+            None => {}
         }
         self.last_error
             .iter()

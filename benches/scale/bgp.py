@@ -26,12 +26,14 @@ TIMEOUT = 120
 class Bird:
     """The router, on the switch."""
 
-    def __init__(self, neighbor: str) -> None:
+    def __init__(self, neighbor: str, bfd: bool = False) -> None:
         config, control = soak.RUN / "bird.conf", soak.RUN / "bird.ctl"
         config.write_text(
             f"router id {soak.GATEWAY}; protocol device {{}}\n"
             f"protocol bgp node {{ local as 65000; neighbor {neighbor} as 65001; passive;"
+            f" bfd {'on' if bfd else 'off'}; error wait time 1, 1;"
             " ipv4 { import all; export none; }; }\n"
+            'protocol bfd { interface "*" { interval 300 ms; }; }\n'
         )
         self.process = subprocess.Popen(["bird", "-f", "-c", config, "-s", control])
         self.control = socket.socket(socket.AF_UNIX)

@@ -32,17 +32,17 @@ pub use from_cluster::PodCidrError;
 pub use load::{HostDefaults, MAX_FILE_BYTES};
 pub use mac::{Mac, ParseMacError, derive_vtep_mac};
 pub use model::{
-    AfXdpConfig, BalancingAlgorithm, BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, Config,
-    ContainersConfig, DEFAULT_ENCRYPTION_PORT, DEFAULT_GOSSIP_PORT, DEFAULT_IPFIX_PORT,
-    DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT, DelegationConfig, DnsConfig,
-    DnsHost, DnsStub, DomainsConfig, EncryptionConfig, EncryptionEngine, EncryptionMode, Endpoint,
-    FailureDetectionConfig, FlowsConfig, ForwardingMode, GossipConfig, GossipNode, GossipTrust,
-    Hook, HooksConfig, IngressBehavior, IngressCompatibility, IngressConfig, IpfixConfig,
-    KubernetesConfig, LoadBalancerConfig, MemifConfig, MemifPorts, MemifPortsError, MetricsConfig,
-    NetworkConfig, NodeConfig, OnExit, PodIdentityConfig, PollingMode, PoolConfig, RateConfig,
-    RouteConfig, RoutingMode, RuntimeConfig, SlowPathConfig, SourceGrantConfig, StatusPageConfig,
-    TcAttachMode, UnderlayConfig, UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI,
-    WorkersConfig, XdpMode,
+    AfXdpConfig, BalancingAlgorithm, BfdProfileConfig, BgpAdvertisementConfig, BgpConfig,
+    BgpPeerConfig, Config, ContainersConfig, DEFAULT_ENCRYPTION_PORT, DEFAULT_GOSSIP_PORT,
+    DEFAULT_IPFIX_PORT, DEFAULT_METRICS_PORT, DEFAULT_STATUS_PAGE_PORT, DEFAULT_UDP_PORT,
+    DelegationConfig, DnsConfig, DnsHost, DnsStub, DomainsConfig, EncryptionConfig,
+    EncryptionEngine, EncryptionMode, Endpoint, FailureDetectionConfig, FlowsConfig,
+    ForwardingMode, GossipConfig, GossipNode, GossipTrust, Hook, HooksConfig, IngressBehavior,
+    IngressCompatibility, IngressConfig, IpfixConfig, KubernetesConfig, LoadBalancerConfig,
+    MemifConfig, MemifPorts, MemifPortsError, MetricsConfig, NetworkConfig, NodeConfig, OnCordon,
+    OnExit, PodIdentityConfig, PollingMode, PoolConfig, RateConfig, RouteConfig, RoutingMode,
+    RuntimeConfig, SlowPathConfig, SourceGrantConfig, StatusPageConfig, TcAttachMode,
+    UnderlayConfig, UnderlaySelection, UnknownPodPolicy, WIREGUARD_KEY_VNI, WorkersConfig, XdpMode,
 };
 pub use selector::{LabelSelectors, is_label_text};
 pub use validate::is_node_name;

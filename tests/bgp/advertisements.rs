@@ -70,17 +70,21 @@ fn selectors_and_attributes_apply_to_ibgp_over_ipv6() {
         "{paths}"
     );
 
-    // A `Local` Service is not aggregated.
+    // A `Local` Service gets its aggregate and a host route.
     bed.manifest(
         "slices.yaml",
         &bed.slices("local", "[{port: 80}]", &[cluster.pods[0].backend()]),
     );
-    router.await_next_hops(&["203.0.113.20/32"], &[1]);
+    router.await_next_hops(&["203.0.113.16/28", "203.0.113.20/32"], &[1]);
     edit_node(bed, 1, |node| node["spec"]["unschedulable"] = true.into());
     wait_for("a lower preference", || {
         router.paths(WEB[1]).contains("local_pref: 0")
     });
     assert!(router.paths("203.0.113.20/32").contains("local_pref: 100"));
+    // An aggregate with both kinds of Service follows the `Cluster` ones.
+    wait_for("the aggregate", || {
+        router.paths(expected[2]).contains("local_pref: 0")
+    });
     label(json!({}));
     router.await_next_hops(&expected, &[]);
 }

@@ -10,8 +10,10 @@ bgp:
     - {"aggregationLength":28,"aggregationLengthV6":64,"communities":["65000:1"],"ipAddressPools":["public"],"peers":["tor"]}
     - {"communities":["no-export","large:1:2:3"],"localPref":50,"peers":["tor-2"],"podCIDRs":true}
     - {"peers":["tor-2"],"serviceSelectors":["tier notin (a,b)"]}
+  bfdProfiles:
+    - {"detectMultiplier":4,"name":"fast","passiveMode":true,"receiveInterval":100,"transmitInterval":200}
   peers:
-    - {"holdTimeSeconds":90,"myASN":4200000001,"name":"tor","nodeSelectors":["rack=a,!spot"],"passwordSecret":"bgp-tor","peerASN":65000,"peerAddress":"192.0.2.254","routerID":"192.0.2.11","sourceAddress":"192.0.2.11"}
+    - {"bfdProfile":"fast","holdTimeSeconds":90,"myASN":4200000001,"name":"tor","nodeSelectors":["rack=a,!spot"],"passwordSecret":"bgp-tor","peerASN":65000,"peerAddress":"192.0.2.254","routerID":"192.0.2.11","sourceAddress":"192.0.2.11"}
     - {"ebgpMultiHop":true,"enableGracefulRestart":true,"holdTimeSeconds":9,"keepaliveTimeSeconds":3,"myASN":65001,"name":"tor-2","nodeSelectors":["kubernetes.io/os=linux"],"passwordSecret":"far","peerASN":65002,"peerAddress":"2001:db8::1","peerPort":1790,"restartTimeSeconds":15}
 "#;
 
@@ -35,7 +37,13 @@ fn check(objects: &str) -> (bool, String) {
 fn objects_become_chart_values() {
     let (is_good, report) = check(OBJECTS);
     assert!(is_good && report.contains(VALUES), "{report}");
-    assert!(report.contains("create the Secret \"bgp-tor\""), "{report}");
+    for text in [
+        "create the Secret \"bgp-tor\"",
+        "spec.echoMode: Viaduct has no equivalent",
+        "graceful restart is on by default",
+    ] {
+        assert!(report.contains(text), "{text}: {report}");
+    }
 }
 
 #[test]
@@ -43,9 +51,11 @@ fn settings_without_an_equivalent_are_named() {
     for (from, to, finding) in [
         (
             "disableMP: false",
-            "bfdProfile: fast",
-            "spec.bfdProfile: Viaduct has no equivalent",
+            "ebgpMultiHop: true",
+            "spec.bfdProfile: Viaduct has no multihop BFD",
         ),
+        ("Multiplier: 4", "Multiplier: 1", "give 2 to 255"),
+        ("Profile: fast", "Profile: slow", "no BFD profile is named"),
         ("disableMP: false", "vrf: red", "spec.vrf"),
         (
             "peerAddress: 192.0.2.254",

@@ -16,9 +16,15 @@ spec:
   holdTime: 1m30s
   keepaliveTime: 0s
   password: correct-horse
+  bfdProfile: fast
   disableMP: false
   nodeSelectors:
     - {matchLabels: {rack: a}, matchExpressions: [{key: spot, operator: DoesNotExist}]}
+---
+apiVersion: metallb.io/v1beta1
+kind: BFDProfile
+metadata: {name: fast}
+spec: {receiveInterval: 100, transmitInterval: 200, detectMultiplier: 4, passiveMode: true, echoMode: true, minimumTtl: 254}
 ---
 apiVersion: metallb.io/v1beta1
 kind: Community

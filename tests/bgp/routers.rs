@@ -54,6 +54,10 @@ impl Router {
         if daemon == Daemon::Frr {
             router.spawn_frr("zebra");
             wait_for("zebra", || router.directory.join("zserv").exists());
+            if text.contains(" bfd") {
+                router.spawn_frr("bfdd");
+                wait_for("bfdd", || router.directory.join("bfdd.vty").exists());
+            }
         }
         router.spawn_speaker();
         router
@@ -62,6 +66,9 @@ impl Router {
     /// Starts BIRD with ECMP. Each session is the text after `neighbor`.
     pub(crate) fn bird(bed: &Testbed, host: &Namespace, sessions: &[impl AsRef<str>]) -> Self {
         let mut text = format!("router id 192.0.2.50;\n{BIRD}");
+        if sessions.iter().any(|it| it.as_ref().contains("bfd")) {
+            text += "protocol bfd { interface \"*\" { multiplier 30; }; }\n";
+        }
         for session in sessions {
             let _ = writeln!(
                 text,
@@ -70,6 +77,19 @@ impl Router {
             );
         }
         Self::start(Daemon::Bird, bed, host, &text)
+    }
+
+    /// Starts FRR for one node in AS 65001. Each setting is the text after `neighbor ADDRESS`.
+    pub(super) fn frr(bed: &Testbed, host: &Namespace, node: &str, settings: &[&str]) -> Self {
+        let mut text = "router bgp 65000\n no bgp ebgp-requires-policy\n".to_owned();
+        for setting in ["remote-as 65001"].iter().chain(settings) {
+            let _ = writeln!(text, " neighbor {node} {setting}");
+        }
+        let _ = writeln!(
+            text,
+            " address-family ipv6 unicast\n  neighbor {node} activate"
+        );
+        Self::start(Daemon::Frr, bed, host, &text)
     }
 
     /// Starts a router with ECMP for the nodes 1 to 3. Each has one session for both families.
@@ -132,8 +152,13 @@ impl Router {
     }
 
     fn spawn_frr(&mut self, daemon: &str) {
+        let more = if daemon == "bfdd" {
+            "--bfdctl $D/bfdctl"
+        } else {
+            ""
+        };
         self.spawn(&format!(
-            "/usr/lib/frr/{daemon} -f $D/conf -i $D/{daemon} -z $D/zserv --vty_socket $D -P 0"
+            "/usr/lib/frr/{daemon} -f $D/conf -i $D/{daemon} -z $D/zserv --vty_socket $D -P 0 {more}"
         ));
     }
 

@@ -99,6 +99,7 @@ pub(super) const CASES: &[Case] = &[
         .expecting(&[".bgp[].last_error", ".problems[].field"])
         .untyped(&[
             ".bgp[].announced[]",
+            ".bgp[].bfd.error",
             ".policies_not_enforced",
             ".slow_path.notes[]",
             ".slow_path.problems[]",

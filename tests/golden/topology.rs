@@ -50,6 +50,9 @@ name = "router"
 my_asn = 65001
 peer_asn = 65000
 peer_address = "192.0.2.3"
+bfd_profile = "fast"
+[[bgp.bfd_profiles]]
+name = "fast"
 [[pods]]
 interface = "veth-missing"
 addresses = ["10.244.1.99"]

@@ -1,5 +1,5 @@
-//! The configuration of the BGP speaker. The keys are those of MetalLB's BGPPeer and
-//! BGPAdvertisement, in snake case.
+//! The configuration of the BGP speaker. The keys are those of MetalLB's BGPPeer,
+//! BGPAdvertisement and BFDProfile, in snake case.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,6 +14,23 @@ pub struct BgpConfig {
     pub peers: Vec<BgpPeerConfig>,
     /// The advertisements, at least one.
     pub advertisements: Vec<BgpAdvertisementConfig>,
+    /// The BFD profiles. Their names are unique.
+    pub bfd_profiles: Vec<BfdProfileConfig>,
+}
+
+/// The settings of a BFD session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BfdProfileConfig {
+    /// The name by which peers refer to the profile.
+    pub name: String,
+    /// The shortest interval between the router's packets.
+    pub receive_interval_ms: u32,
+    /// The shortest interval between the node's packets.
+    pub transmit_interval_ms: u32,
+    /// The number of lost packets after which the router declares the node down.
+    pub detect_multiplier: u8,
+    /// Whether only the router starts the session.
+    pub passive_mode: bool,
 }
 
 /// A router to which nodes connect. Times are in seconds.
@@ -39,6 +56,8 @@ pub struct BgpPeerConfig {
     pub restart_time: Option<u16>,
     /// Whether an eBGP peer may be more than one hop away.
     pub ebgp_multihop: bool,
+    /// The BFD profile, or `None` if BFD is off.
+    pub bfd: Option<BfdProfileConfig>,
     /// The absolute path of the file with the TCP MD5 password.
     pub password_file: Option<PathBuf>,
     /// The nodes that connect to this router.

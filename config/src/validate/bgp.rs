@@ -10,8 +10,10 @@ use toml::Spanned;
 
 use super::values::{UniqueValues, check_name, number, report_missing, required, underlay_address};
 use crate::hint::did_you_mean;
-use crate::model::{BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, Config, PoolConfig};
-use crate::raw::{Bgp, BgpAdvertisement, BgpPeer, Number, Text};
+use crate::model::{
+    BfdProfileConfig, BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, Config, PoolConfig,
+};
+use crate::raw::{BfdProfile, Bgp, BgpAdvertisement, BgpPeer, Number, Text};
 use crate::selector::{self, LabelSelectors};
 use crate::source::ErrorCollector;
 
@@ -30,10 +32,11 @@ pub(super) fn bgp(
             "there is no [[bgp.peers]] table; add one with my_asn, peer_address and peer_asn";
         problems.report(&at, message.to_owned());
     }
+    let bfd_profiles = bfd_profiles(&raw.bfd_profiles, problems);
     let mut names = UniqueValues::default();
     let mut peers = Vec::new();
     for raw in &raw.peers {
-        let peer = peer(raw, config, problems);
+        let peer = peer(raw, &bfd_profiles, config, problems);
         if !peer.name.is_empty() {
             let what = format!("the peer name {:?}", peer.name);
             names.insert_or_report(peer.name.clone(), &what, &raw.span(), problems);
@@ -57,11 +60,42 @@ pub(super) fn bgp(
     Some(BgpConfig {
         peers,
         advertisements,
+        bfd_profiles,
     })
+}
+
+fn bfd_profiles(
+    raw: &[Spanned<BfdProfile>],
+    problems: &mut ErrorCollector<'_>,
+) -> Vec<BfdProfileConfig> {
+    let mut names = UniqueValues::default();
+    let all = raw.iter().filter_map(|raw| {
+        let (at, raw) = (raw.span(), raw.get_ref());
+        let [receive_interval_ms, transmit_interval_ms] = [
+            (&raw.receive_interval_ms, "receive_interval_ms"),
+            (&raw.transmit_interval_ms, "transmit_interval_ms"),
+        ]
+        .map(|(value, key)| number(value.as_ref(), key, &(10..=60_000), problems).unwrap_or(300));
+        let multiplier = raw.detect_multiplier.as_ref();
+        let multiplier = number(multiplier, "detect_multiplier", &(2..=255), problems);
+        let (name, at) = required(raw.name.as_ref(), &at, "name = \"fast\"", problems)?;
+        check_name(name, &at, problems);
+        let what = format!("the BFD profile name {name:?}");
+        names.insert_or_report(name.to_owned(), &what, &at, problems);
+        Some(BfdProfileConfig {
+            name: name.to_owned(),
+            receive_interval_ms,
+            transmit_interval_ms,
+            detect_multiplier: multiplier.unwrap_or(3),
+            passive_mode: raw.passive_mode,
+        })
+    });
+    all.collect()
 }
 
 fn peer(
     raw: &Spanned<BgpPeer>,
+    profiles: &[BfdProfileConfig],
     config: &Config,
     problems: &mut ErrorCollector<'_>,
 ) -> BgpPeerConfig {
@@ -120,6 +154,8 @@ fn peer(
         check_name(text.get_ref(), &text.span(), problems);
         text.get_ref().clone()
     });
+    let known: Vec<_> = profiles.iter().map(|it| &*it.name).collect();
+    let bfd = references(raw.bfd_profile.as_slice(), "BFD profile", &known, problems);
     BgpPeerConfig {
         name: name
             .or(address.map(|it| it.to_string()))
@@ -136,6 +172,7 @@ fn peer(
         keepalive_time: number(keepalive, "keepalive_time_s", &(1..=hold_time), problems),
         restart_time: raw.graceful_restart.unwrap_or(true).then_some(restart_time),
         ebgp_multihop: raw.ebgp_multihop,
+        bfd: profiles.iter().find(|it| bfd.contains(&it.name)).cloned(),
         password_file,
         node_selectors: selectors(&raw.node_selectors, config, problems),
     }

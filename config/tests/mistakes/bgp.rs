@@ -45,6 +45,7 @@ fn selectors_match_as_in_kubectl() {
 fn each_mistake_is_reported() {
     let peer = |keys: &str| format!("{POOL}{PEER}{keys}");
     let advertisement = |keys: &str| peer(&format!("[[bgp.advertisements]]\n{keys}"));
+    let profile = |keys: &str| peer(&format!("[[bgp.bfd_profiles]]\n{keys}"));
     let many: Vec<_> = (0..101).map(|n| format!("1:{n}")).collect();
     for (tables, why) in [
         (format!("{POOL}[bgp]"), "no [[bgp.peers]]"),
@@ -62,6 +63,14 @@ fn each_mistake_is_reported() {
         (peer("node_selectors = ['']"), "not a label selector"),
         (peer("node_selectors = ['a in (b']"), "not a label selector"),
         (peer("node_selectors = ['a: b']"), "not a label selector"),
+        (peer("bfd_profile = 'fast'"), "no BFD profile is named"),
+        (profile(""), "`name` is missing"),
+        (profile("receive_interval_ms = 9"), "give 10 to 60000"),
+        (profile("detect_multiplier = 1"), "give 2 to 255"),
+        (
+            profile("name = 'a'\n[[bgp.bfd_profiles]]\nname = 'a'"),
+            "already used",
+        ),
         (advertisement("peers = ['tor']"), "no peer is named"),
         (
             advertisement("ip_address_pools = ['pub']"),

@@ -14,12 +14,15 @@ pub(crate) const MALFORMED_OPEN: Code = [2, 0];
 pub(crate) const BAD_VERSION: Code = [2, 1];
 pub(crate) const BAD_PEER_AS: Code = [2, 2];
 pub(crate) const BAD_IDENTIFIER: Code = [2, 3];
+pub(crate) const UNSUPPORTED_PARAMETER: Code = [2, 4];
 pub(crate) const BAD_HOLD_TIME: Code = [2, 6];
 pub(crate) const UNSUPPORTED_CAPABILITY: Code = [2, 7];
 pub(crate) const MALFORMED_UPDATE: Code = [3, 1];
 pub(crate) const HOLD_TIMER_EXPIRED: Code = [4, 0];
 pub(crate) const UNEXPECTED_MESSAGE: Code = [5, 0];
 pub(crate) const PEER_DECONFIGURED: Code = [6, 3];
+/// Wraps another code, and ends a graceful restart (RFC 8538).
+pub(crate) const HARD_RESET: Code = [6, 9];
 pub(crate) const SEND_HOLD_TIMER_EXPIRED: Code = [8, 0];
 
 /// The reason why a session ended or could not start.
@@ -68,6 +71,7 @@ impl SessionError {
             PEER_DECONFIGURED | [6, 5] => "does not accept this node as a neighbor",
             [6, 6] => "was reconfigured",
             [6, 7] => "has another session with this address; set another `source_address`",
+            [6, 10] => "lost the BFD session",
             [6, _] => "reset the session",
             _ => "reports a protocol error",
         };

@@ -8,17 +8,21 @@
 //! | RFC | Subject |
 //! |---|---|
 //! | 4271 | BGP-4 |
-//! | 4724 | Graceful restart |
+//! | 4724, 8538 | Graceful restart, also after a NOTIFICATION |
 //! | 4760, 2545 | IPv6 routes |
 //! | 6793 | Four-octet AS numbers |
 //! | 1997, 8092 | Communities and large communities |
 //! | 2385 | TCP MD5 signatures |
 //! | 2918 | Route refresh |
+//! | 6286, 9072 | Arbitrary identifiers, and long OPENs |
+//! | 5880, 5881 | BFD |
 //! | 9687 | Send hold timer |
 #![forbid(unsafe_code)]
 
+pub mod bfd;
 mod connect;
 mod error;
+mod link;
 mod message;
 mod peer;
 mod route;

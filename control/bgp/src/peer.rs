@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::bfd;
 use crate::route::NextHops;
 
 /// The settings of the session with one router. The agent stores them, so the field names are a
@@ -21,7 +22,7 @@ pub struct Peer {
     pub remote_asn: u32,
     /// This node's BGP identifier, or `None` to derive it from the next hops.
     pub router_id: Option<Ipv4Addr>,
-    /// The next hops. The connection's local address replaces the one of its family.
+    /// The default next hops. The addresses of the connection and of its interface replace them.
     pub next_hops: NextHops,
     /// The proposed hold time.
     pub hold_time: u16,
@@ -33,6 +34,9 @@ pub struct Peer {
     pub multihop: bool,
     /// The file with the TCP MD5 password. It is read for each connection.
     pub password_file: Option<PathBuf>,
+    /// The BFD settings, or `None` if BFD is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bfd: Option<bfd::Profile>,
 }
 
 impl Peer {

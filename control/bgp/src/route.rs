@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 /// The routes for one peer.
 pub type Routes = BTreeMap<IpNet, Arc<Attributes>>;
 
-/// The configurable path attributes of a route. An UPDATE has room for 100 communities.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// The configurable path attributes of a route. An UPDATE has room for 100 communities. The agent
+/// stores them, so the field names are a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Attributes {
     /// The communities (RFC 1997).
     pub communities: BTreeSet<u32>,

@@ -248,7 +248,12 @@ impl Session {
     /// Ends the session with a Cease, at which the peer removes this node's routes.
     pub fn cease(&mut self) {
         self.state = State::Closed;
-        message::write_notification(&error::PEER_DECONFIGURED, &mut self.output);
+        let mut body = error::PEER_DECONFIGURED.to_vec();
+        let remote = self.remote.as_ref();
+        if self.has_graceful_restart() && remote.is_some_and(|it| it.graceful_notification) {
+            body = [error::HARD_RESET, error::PEER_DECONFIGURED].concat();
+        }
+        message::write_notification(&body, &mut self.output);
     }
 
     fn fail(&mut self, error: SessionError) -> SessionError {

@@ -15,8 +15,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 
+use crate::bfd;
+use crate::bfd::driver::{Driver, Monitor, Settings};
 use crate::connect::{SetMd5Key, connect};
 use crate::error::SessionError;
+use crate::link::Link;
 use crate::peer::Peer;
 use crate::route::{NextHops, Routes};
 use crate::session::Session;
@@ -40,6 +43,11 @@ pub struct SessionStatus {
     pub graceful_restart: bool,
     /// The next hops of the families that are announced.
     pub next_hops: NextHops,
+    /// The peer's interface, if it has no address in the family that the connection does not use.
+    /// That family's next hop is then off the link, which a single-hop eBGP peer may reject.
+    pub unaddressed_link: Option<String>,
+    /// The BFD session, if there is one.
+    pub bfd: Option<bfd::Status>,
     /// The latest failure. It stays after the session has recovered.
     pub last_error: Option<String>,
     /// The number of failures, by [`SessionError::reason`].
@@ -69,6 +77,7 @@ impl SessionStatus {
 /// peers with graceful restart keep the routes.
 pub struct Speaker {
     peers: BTreeMap<SocketAddr, PeerHandle>,
+    bfd: Driver,
     runtime: Handle,
     set_key: SetMd5Key,
     /// Ends the thread when it is dropped.
@@ -97,6 +106,7 @@ impl Speaker {
         let runtime = handle.recv().map_err(io::Error::other)??;
         Ok(Self {
             peers: BTreeMap::new(),
+            bfd: Driver::spawn(&runtime),
             runtime,
             set_key,
             _stop: stop,
@@ -115,18 +125,37 @@ impl Speaker {
                     handle.routes.send_replace(Some(routes));
                     handle
                 }
-                None => PeerHandle::spawn(&self.runtime, peer, routes, self.set_key),
+                None => {
+                    let bfd = peer.bfd.map(|_| self.bfd.monitor.clone());
+                    PeerHandle::spawn(&self.runtime, peer, routes, self.set_key, bfd)
+                }
             };
             self.peers.insert(handle.peer.address, handle);
         }
         for removed in old.into_values() {
             drop(removed.cease());
         }
+        let with_bfd = self.peers.values().filter_map(|PeerHandle { peer, .. }| {
+            let settings = Settings {
+                profile: peer.bfd?,
+                source: peer.source,
+                restart_time: peer.restart_time.unwrap_or(0),
+            };
+            Some((peer.address.ip(), settings))
+        });
+        self.bfd.set(with_bfd.collect());
+    }
+
+    /// Asks the BFD peers to wait for the next agent. The future ends when they have agreed.
+    pub fn prepare_restart(&mut self) -> impl Future<Output = ()> + use<> {
+        self.bfd.prepare_restart()
     }
 
     /// Returns the state of the session with the peer at `address`.
     pub fn status(&self, address: SocketAddr) -> Option<SessionStatus> {
-        Some(self.peers.get(&address)?.status.borrow().clone())
+        let mut status = self.peers.get(&address)?.status.borrow().clone();
+        status.bfd = self.bfd.monitor.status(address.ip());
+        Some(status)
     }
 
     /// Withdraws all routes by sending a Cease to every connected peer.
@@ -145,7 +174,7 @@ impl Speaker {
 /// Returns why no session could be established.
 pub async fn flush_stale_routes(mut peer: Peer, set_key: SetMd5Key) -> Result<(), String> {
     peer.restart_time = None;
-    let mut handle = PeerHandle::spawn(&Handle::current(), peer, Arc::default(), set_key);
+    let mut handle = PeerHandle::spawn(&Handle::current(), peer, Arc::default(), set_key, None);
     let end_of_rib = handle.status.wait_for(|it| it.updates > 0);
     if !matches!(timeout(FLUSH_TIMEOUT, end_of_rib).await, Ok(Ok(_))) {
         let why = handle.status.borrow().last_error.clone();
@@ -166,13 +195,20 @@ struct PeerHandle {
 }
 
 impl PeerHandle {
-    fn spawn(runtime: &Handle, peer: Peer, routes: Arc<Routes>, set_key: SetMd5Key) -> Self {
+    fn spawn(
+        runtime: &Handle,
+        peer: Peer,
+        routes: Arc<Routes>,
+        set_key: SetMd5Key,
+        bfd: Option<Monitor>,
+    ) -> Self {
         let (routes, wanted) = watch::channel(Some(routes));
         let (report, status) = watch::channel(SessionStatus::default());
         let task = PeerTask {
             peer: peer.clone(),
             routes: wanted,
             status: report,
+            bfd,
             restarted: true,
             protocol_error: None,
             transport_error: None,
@@ -195,6 +231,7 @@ struct PeerTask {
     peer: Peer,
     routes: watch::Receiver<Option<Arc<Routes>>>,
     status: watch::Sender<SessionStatus>,
+    bfd: Option<Monitor>,
     /// Whether no session has been established yet.
     restarted: bool,
     /// The latest NOTIFICATION of this outage. A router refuses connections for a while after one,
@@ -233,14 +270,36 @@ impl PeerTask {
     /// Runs a session until it fails, or until the handle ends it.
     async fn serve(&mut self, mut stream: TcpStream) -> Result<(), SessionError> {
         let local = stream.local_addr();
-        let local = local.map_err(|it| SessionError::transport(it.to_string()))?;
-        let mut session = Session::new(
-            self.peer.clone(),
-            local.ip(),
-            self.restarted,
-            Instant::now(),
-        );
-        let result = self.exchange(&mut stream, &mut session).await;
+        let local = local
+            .map_err(|it| SessionError::transport(it.to_string()))?
+            .ip();
+        let link = Link::find(&self.peer, local).await;
+        let mut peer = self.peer.clone();
+        // The identifier does not depend on the link's other addresses.
+        peer.next_hops = peer.next_hops.with(local);
+        peer.router_id = Some(peer.identifier());
+        if let Some(next_hop) = link.as_ref().and_then(|it| it.next_hop) {
+            peer.next_hops = peer.next_hops.with(next_hop);
+        } else if !peer.multihop && !peer.is_internal() {
+            let name = link.as_ref().map(|it| it.name.clone());
+            self.status.send_modify(|it| it.unaddressed_link = name);
+        }
+        let mut session = Session::new(peer, local, self.restarted, Instant::now());
+        let (peer, bfd) = (self.peer.clone(), self.bfd.clone());
+        let readdressed = async {
+            link?.changed(&peer, local).await;
+            Some("the interface's addresses have changed")
+        };
+        let path_failed = async {
+            bfd?.failure(peer.address.ip()).await;
+            Some("the BFD session has failed")
+        };
+        // Neither event sends a NOTIFICATION, so the router decides whether the routes stay.
+        let result = tokio::select! {
+            result = self.exchange(&mut stream, &mut session) => result,
+            Some(why) = readdressed => Err(SessionError::transport(why)),
+            Some(why) = path_failed => Err(SessionError::transport(why)),
+        };
         // Closing with unread input would reset the connection, and could lose the NOTIFICATION.
         let close = async {
             stream.write_all(session.output()).await?;

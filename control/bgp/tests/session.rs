@@ -76,6 +76,7 @@ impl Simulation {
             restart_time: Some(120),
             multihop: false,
             password_file: None,
+            bfd: None,
         };
         let now = Instant::now();
         let session = Session::new(peer, [192, 0, 2, 1].into(), restarted, now);
@@ -121,8 +122,8 @@ impl Simulation {
 }
 
 #[test]
-fn the_open_has_the_restart_and_forwarding_bits() {
-    for (restarted, flags) in [(true, "8078"), (false, "0078")] {
+fn the_open_has_the_restart_notification_and_forwarding_bits() {
+    for (restarted, flags) in [(true, "c078"), (false, "4078")] {
         let open = &Simulation::new(4_200_000_000, restarted).read()[0];
         assert!(open.starts_with(&hex("01 04 5ba0 005a c0000201")));
         assert!(has(open, "4104 fa56ea00"));
@@ -236,6 +237,9 @@ fn bad_messages_get_their_notification() {
         (framed("01 03 fde8 005a c0000232 00"), "0201 0004"),
         (framed("01 04 fde7 005a c0000232 00"), "0202"),
         (framed("01 04 fde8 005a c0000201 00"), "0203"),
+        (framed("01 04 fde8 005a 00000000 00"), "0203"),
+        (framed("01 04 fde8 005a c0000232 02 0100"), "0204"),
+        (framed("01 04 fde8 005a c0000232 ffff 0004 020000"), "0200"),
         (open(2, CAPABILITIES), "0206"),
         (open(90, "010400190046"), "0207"),
         (framed("02 0000 0001"), "0301"),
@@ -245,5 +249,37 @@ fn bad_messages_get_their_notification() {
         it.read();
         it.send(&message).expect_err(notification);
         assert_eq!(it.read(), [hex(&format!("03 {notification}"))]);
+    }
+}
+
+#[test]
+fn unusual_opens_are_accepted() {
+    let long = format!(
+        "c0000232 ffff 0108 020105 c8ff{} 40020078",
+        "00".repeat(255)
+    );
+    for rest in [
+        &long,
+        // An identifier in the multicast range.
+        "e6010203 06 0204 40020078",
+        // Graceful restart for an unassigned family.
+        "c0000232 0a 0208 40060078 7777c880",
+        // One parameter for each capability, of which the first is malformed.
+        "c0000232 0b 0203 410100 0204 40020078",
+    ] {
+        let it = Simulation::established(65001, &framed(&format!("01 04 fde8 005a {rest}")));
+        assert!(it.session.has_graceful_restart(), "{rest}");
+    }
+}
+
+#[test]
+fn a_cease_is_a_hard_reset_if_the_peer_has_the_notification_bit() {
+    for (capability, cease) in [("40020078", "03 0603"), ("40024078", "03 0609 0603")] {
+        let start = || Simulation::established(65001, &open(90, capability));
+        let mut it = start();
+        it.session.cease();
+        assert_eq!(it.session.output(), framed(cease));
+        let error = start().send(&framed(cease)).unwrap_err().to_string();
+        assert!(error.ends_with("(NOTIFICATION 6/3)"), "{error}");
     }
 }

@@ -3,10 +3,9 @@
 //! `plan` computes each peer's routes, `status` reports on the sessions, and `peer_file` stores
 //! them for the next agent and for `viaduct cleanup`.
 //!
-//! A starting agent opens no session until it has all objects. Until then, routers keep the
-//! previous agent's routes, which an early End-of-RIB would remove.
+//! Until a starting agent has all objects, it announces the previous agent's routes. If it does not
+//! know them, it opens no session, because an early End-of-RIB would remove them.
 
-mod backends;
 pub(crate) mod peer_file;
 mod plan;
 mod status;
@@ -19,12 +18,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use viaduct_agent::StatusHandle;
 use viaduct_bgp::{Peer, Routes, Speaker};
-use viaduct_config::{Config, OnExit};
+use viaduct_config::Config;
 use viaduct_router::set_tcp_md5_key;
 
 use self::peer_file::Announced;
 use self::plan::{InputTracker, Inputs, Plan, PlannedSession};
 pub(crate) use self::status::BgpStatus;
+use crate::load_balancer::attraction::{Departure, LocalFacts};
 use crate::orchestrator::StateSnapshot;
 
 /// The interval between checks of the node's readiness and addresses.
@@ -67,6 +67,21 @@ impl BgpManager {
         })))
     }
 
+    /// Announces the previous agent's routes to the peers that are still configured.
+    pub(crate) fn resume(&self, config: &Config) {
+        let mut sessions = self.lock();
+        let peers = || config.bgp.iter().flat_map(|it| &it.peers);
+        let stored = sessions
+            .announced
+            .iter()
+            .map(|it| (it.peer.clone(), Arc::new(it.routes())));
+        let resumed = stored.filter(|(peer, routes)| {
+            !routes.is_empty() && peers().any(|it| it.address == peer.address)
+        });
+        sessions.applied = resumed.collect();
+        sessions.apply(config);
+    }
+
     fn lock(&self) -> MutexGuard<'_, Sessions> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -75,7 +90,8 @@ impl BgpManager {
     pub(crate) async fn run(
         &self,
         mut states: watch::Receiver<StateSnapshot>,
-        agent: StatusHandle,
+        mut agent: StatusHandle,
+        mut departure: watch::Receiver<Option<Departure>>,
         is_ready: impl AsyncFn() -> bool,
     ) -> Infallible {
         let (mut known, mut pending) = (None, true);
@@ -84,7 +100,8 @@ impl BgpManager {
             let state = states.borrow_and_update().clone();
             let config = state.desired.config();
             let is_on = config.bgp.is_some();
-            let inputs = tracker.update(&state, &agent.get().underlay_addresses);
+            let facts = LocalFacts::new(&agent.get(), *departure.borrow_and_update());
+            let inputs = tracker.update(&state, &agent.get().underlay_addresses, facts);
             if inputs != known {
                 let wanted = inputs.as_ref().map(Inputs::plan).unwrap_or_default();
                 self.lock().wanted = wanted;
@@ -96,7 +113,7 @@ impl BgpManager {
             self.lock().synced = synced;
             if synced || !is_on {
                 if pending {
-                    pending = is_on && !is_ready().await;
+                    pending = is_on && (facts.departure.is_some() || !is_ready().await);
                     self.lock().advance(!pending);
                 }
                 self.lock().apply(config);
@@ -104,6 +121,8 @@ impl BgpManager {
             drop(state);
             tokio::select! {
                 Ok(()) = states.changed() => sleep(DEBOUNCE).await,
+                Ok(()) = departure.changed() => {}
+                true = agent.changed(), if facts.underlay_down => {}
                 () = sleep(RESYNC_INTERVAL), if is_on => {}
                 else => std::future::pending().await,
             }
@@ -112,8 +131,13 @@ impl BgpManager {
 
     /// Withdraws all routes if the node stops forwarding when the agent exits. A peer whose
     /// session is down receives no Cease, so it stays in the file for `viaduct cleanup`.
-    pub(crate) async fn prepare_exit(&self, config: &Config) {
-        if config.slow_path.on_exit != OnExit::Remove {
+    /// Otherwise, asks the BFD peers to wait for the next agent.
+    pub(crate) async fn prepare_exit(&self, config: &Config, departure: Option<Departure>) {
+        if departure != Some(Departure::Certain) {
+            let confirmed = self.lock().speaker.as_mut().map(Speaker::prepare_restart);
+            if let Some(confirmed) = confirmed {
+                confirmed.await;
+            }
             return;
         }
         self.lock().withdrawn = true;

@@ -1,18 +1,19 @@
 //! Computes this node's peers, and the routes for each. No I/O.
 //!
-//! A node that is not ready keeps its routes, but adds none. On a node that is cordoned or being
-//! deleted, the IPs of `Cluster` Services get a prepended AS path, or local preference 0.
+//! A node that is not ready keeps its routes, but adds none. [`attraction`] decides about each
+//! load-balancer IP.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_bgp::{Attributes, NextHops, Peer, Routes};
+use viaduct_bgp::{Attributes, NextHops, Peer, Routes, bfd};
 use viaduct_config::{BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, LoadBalancerConfig};
 use viaduct_model::{Node, ObjectName, Objects, Service};
 
-use super::backends::LocalBackends;
+use crate::load_balancer::attraction::{Attraction, Channel, LocalFacts, attraction};
+use crate::load_balancer::{BackendTracker, NodeBackends, local_services};
 use crate::orchestrator::StateSnapshot;
 
 /// The sessions that this node should have.
@@ -43,37 +44,34 @@ pub(super) struct Inputs {
     next_hops: NextHops,
     /// The Services, with the addresses that they may use.
     services: Objects<ObjectName, Service>,
-    /// The `externalTrafficPolicy: Local` Services with a ready backend here.
-    served: BTreeSet<ObjectName>,
+    backends: NodeBackends,
+    facts: LocalFacts,
 }
 
 /// Extracts the [`Inputs`] from successive states.
 #[derive(Default)]
 pub(super) struct InputTracker {
-    backends: LocalBackends,
+    backends: BackendTracker,
     /// Whether a missing Node counts as deleted. Manifests need not have one.
     expects_node: bool,
 }
 
 impl InputTracker {
     /// Collects the inputs for a node with these underlay addresses. Returns `None` if BGP is off.
-    pub(super) fn update(&mut self, state: &StateSnapshot, addresses: &[IpAddr]) -> Option<Inputs> {
+    pub(super) fn update(
+        &mut self,
+        state: &StateSnapshot,
+        addresses: &[IpAddr],
+        facts: LocalFacts,
+    ) -> Option<Inputs> {
         let config = state.desired.config();
         let bgp = config.bgp.clone()?;
         let pod_cidrs = config.networks.first()?.pod_prefixes.clone();
-        let (mut node, mut served) = (None, BTreeSet::new());
+        let (mut node, mut backends) = (None, NodeBackends::default());
         if let Some(source) = &state.cluster {
             node = source.cluster.nodes.get(&config.node.name).cloned();
             self.expects_node |= node.is_some() || (source.synced && config.has_api_servers());
-            // A stale cache lists the pods from before a reboot. `hostNetwork` pods never attach.
-            let exists = |address: &IpAddr| {
-                source.stale_since.is_none()
-                    || !pod_cidrs.iter().any(|it| it.contains(address))
-                    || config.pods.iter().any(|it| it.addresses.contains(address))
-            };
-            served = self
-                .backends
-                .served(&source.cluster, &config.node.name, exists);
+            backends = self.backends.update(config, source);
         }
         Some(Inputs {
             bgp,
@@ -85,7 +83,8 @@ impl InputTracker {
                 .copied()
                 .rfold(NextHops::default(), NextHops::with),
             services: state.assigned.services.clone(),
-            served,
+            backends,
+            facts,
         })
     }
 }
@@ -98,7 +97,7 @@ impl Inputs {
                 ..Plan::default()
             };
         };
-        let unserved = self.unserved_addresses();
+        let attracted = self.attracted(node);
         let mut plan = Plan::default();
         for peer in self
             .bgp
@@ -117,58 +116,59 @@ impl Inputs {
             plan.sessions.push(PlannedSession {
                 name: peer.name.clone(),
                 peer: settings(peer, self.next_hops),
-                routes: Arc::new(self.routes(peer, node, &unserved)),
+                routes: Arc::new(self.routes(peer, node, &attracted)),
             });
         }
         plan
     }
 
-    /// Returns the IPs of the `externalTrafficPolicy: Local` Services without a ready backend here.
-    fn unserved_addresses(&self) -> BTreeSet<IpAddr> {
-        let unserved = self.services.iter().filter(|(name, service)| {
-            service.local_outside && service.balancing.is_some() && !self.served.contains(*name)
-        });
-        unserved
-            .flat_map(|(_, it)| it.balanced.iter().copied())
-            .collect()
+    /// Returns the IPs that this node attracts, each with whether it is only a last resort.
+    fn attracted(&self, node: &Node) -> BTreeMap<IpAddr, bool> {
+        let all = local_services(&self.services).into_iter();
+        all.filter_map(|(address, local)| {
+            let (config, backends) = (self.balancer.as_ref()?, self.backends.get(address, &local));
+            match attraction(config, Channel::Bgp, node, self.facts, backends) {
+                Attraction::Preferred => Some((address, false)),
+                Attraction::LastResort(_) => Some((address, true)),
+                Attraction::Withdrawn(_) => None,
+            }
+        })
+        .collect()
     }
 
-    fn routes(&self, peer: &BgpPeerConfig, node: &Node, unserved: &BTreeSet<IpAddr>) -> Routes {
+    fn routes(
+        &self,
+        peer: &BgpPeerConfig,
+        node: &Node,
+        attracted: &BTreeMap<IpAddr, bool>,
+    ) -> Routes {
         let mut routes = Routes::new();
-        for advertisement in &self.bgp.advertisements {
-            let is_selected = (advertisement.peers.is_empty()
-                || advertisement.peers.contains(&peer.name))
-                && advertisement.node_selectors.matches(&node.labels);
-            if is_selected && advertisement.pod_cidrs {
-                add_routes(&mut routes, self.pod_cidrs.clone(), advertisement, false);
-            } else if is_selected && !self.is_excluded(node) {
-                // A draining node does not withdraw: only the router knows whether another node
-                // has a session. `Local` Services follow their backends.
-                for (local, last_resort) in
-                    [(true, false), (false, node.unschedulable || node.leaving)]
-                {
-                    let prefixes = self.service_prefixes(advertisement, unserved, local);
-                    add_routes(&mut routes, prefixes, advertisement, last_resort);
-                }
+        let selected = self.bgp.advertisements.iter().filter(|it| {
+            (it.peers.is_empty() || it.peers.contains(&peer.name))
+                && it.node_selectors.matches(&node.labels)
+        });
+        for advertisement in selected.clone().filter(|it| it.pod_cidrs) {
+            add_routes(&mut routes, self.pod_cidrs.clone(), advertisement, false);
+        }
+        // An aggregate's first IP decides whether it is a last resort. `Local` Services come last,
+        // because their host routes take precedence over it.
+        for (local, last_resort) in [(false, false), (false, true), (true, false), (true, true)] {
+            for advertisement in selected.clone().filter(|it| !it.pod_cidrs) {
+                let includes = |it: &IpAddr| attracted.get(it) == Some(&last_resort);
+                let prefixes = self.service_prefixes(advertisement, local, includes);
+                add_routes(&mut routes, prefixes, advertisement, last_resort);
             }
         }
         routes
     }
 
-    fn is_excluded(&self, node: &Node) -> bool {
-        node.excluded
-            && !self
-                .balancer
-                .as_ref()
-                .is_some_and(|it| it.ignore_exclude_label)
-    }
-
-    /// Returns the prefixes of an advertisement's `Local` Services, or those of its other Services.
+    /// Returns an advertisement's prefixes for the IPs that `includes` accepts, of either the
+    /// `Local` Services or the others.
     fn service_prefixes(
         &self,
         advertisement: &BgpAdvertisementConfig,
-        unserved: &BTreeSet<IpAddr>,
         local: bool,
+        includes: impl Fn(&IpAddr) -> bool,
     ) -> Vec<IpNet> {
         let pools = self.balancer.iter().flat_map(|it| &it.pools);
         let pools = pools.filter(|it| advertisement.has_pool(&it.name));
@@ -180,13 +180,14 @@ impl Inputs {
         });
         let mut prefixes = Vec::new();
         for service in services {
-            for &address in service.balanced.iter().filter(|it| !unserved.contains(it)) {
+            for &address in service.balanced.iter().filter(|it| includes(it)) {
                 let in_pool = ranges.iter().any(|it| (it.0..=it.1).contains(&address));
-                // An aggregate would attract a `Local` Service's clients to nodes without backends.
-                if in_pool && !service.local_outside {
+                if in_pool {
                     let length = advertisement.aggregation_lengths[usize::from(address.is_ipv6())];
                     prefixes.extend(IpNet::new(address, length).map(|it| it.trunc()));
-                } else if in_pool || advertisement.ip_address_pools.is_empty() {
+                    // The aggregate alone would also attract clients to nodes without backends.
+                    prefixes.extend(local.then_some(IpNet::from(address)));
+                } else if advertisement.ip_address_pools.is_empty() {
                     prefixes.push(address.into());
                 }
             }
@@ -233,5 +234,11 @@ fn settings(peer: &BgpPeerConfig, next_hops: NextHops) -> Peer {
         restart_time: peer.restart_time,
         multihop: peer.ebgp_multihop,
         password_file: peer.password_file.clone(),
+        bfd: peer.bfd.as_ref().map(|it| bfd::Profile {
+            receive_interval_ms: it.receive_interval_ms,
+            transmit_interval_ms: it.transmit_interval_ms,
+            detect_multiplier: it.detect_multiplier,
+            passive: it.passive_mode,
+        }),
     }
 }

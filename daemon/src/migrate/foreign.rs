@@ -152,9 +152,9 @@ fn custom_resource(project: &str, object: &ListedObject) -> Vec<Finding> {
             "no policy protects the node's interface",
             "use a firewall on the host",
         ),
-        _ if kind.contains("BGP") || lists("BFDProfile FRRConfiguration", kind) => (
+        _ if kind.contains("BGP") || kind == "FRRConfiguration" => (
             IGNORED,
-            "write the peers in [bgp]; for BFD or learned routes, use `route_table` with BIRD or FRR",
+            "write the peers in [bgp]; for learned routes, use `route_table` with BIRD or FRR",
         ),
         _ => (IGNORED, "do without it, or keep its controller"),
     };

@@ -10,11 +10,19 @@ daemon/src/migrate/bgp/mod.rs has the same list of keys.
   "restartTimeSeconds" "restart_time_s" "ebgpMultiHop" "ebgp_multihop" "nodeSelectors" "node_selectors"
   "podCIDRs" "pod_cidrs" "ipAddressPools" "ip_address_pools" "serviceSelectors" "service_selectors"
   "localPref" "local_pref" "aggregationLength" "aggregation_length" "aggregationLengthV6" "aggregation_length_v6"
+  "bfdProfile" "bfd_profile" "receiveInterval" "receive_interval_ms" "transmitInterval" "transmit_interval_ms"
+  "detectMultiplier" "detect_multiplier" "passiveMode" "passive_mode"
 }}
 {{- $bgp := .Values.bgp | default dict }}
 {{- $peers := $bgp.peers | default list }}
-{{- with omit $bgp "peers" "advertisements" }}{{ $peers = prepend $peers . }}{{ end }}
+{{- with omit $bgp "peers" "advertisements" "bfdProfiles" }}{{ $peers = prepend $peers . }}{{ end }}
+{{- $profiles := list }}
+{{- range $bgp.bfdProfiles }}{{ $profiles = append $profiles .name }}{{ end }}
+{{- if and $profiles (not $peers) }}{{ fail "bgp.bfdProfiles needs a peer" }}{{ end }}
 {{- range $peer := $peers }}
+  {{- if and .bfdProfile (not (has .bfdProfile $profiles)) }}
+    {{- fail (printf "bgp.bfdProfiles has no profile named %s" .bfdProfile) }}
+  {{- end }}
   {{- range list "myASN" "peerAddress" "peerASN" }}
     {{- if not (get $peer .) }}{{ fail (printf "each BGP peer needs %s" .) }}{{ end }}
   {{- end }}
@@ -27,7 +35,7 @@ daemon/src/migrate/bgp/mod.rs has the same list of keys.
 {{- end }}
 {{- $table := dict }}
 {{- $secrets := list }}
-{{- range $name, $entries := dict "peers" $peers "advertisements" $bgp.advertisements }}
+{{- range $name, $entries := dict "peers" $peers "advertisements" $bgp.advertisements "bfd_profiles" $bgp.bfdProfiles }}
   {{- range $entries }}
     {{- $entry := dict }}
     {{- range $key, $value := omit . "passwordSecret" }}

@@ -27,6 +27,7 @@ fn run(data: &[u8], segment: usize) -> (Result<bool, SessionError>, Vec<u8>) {
         restart_time: Some(120),
         multihop: false,
         password_file: None,
+        bfd: None,
     };
     let now = Instant::now();
     let mut session = Session::new(peer, [192, 0, 2, 1].into(), true, now);

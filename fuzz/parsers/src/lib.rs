@@ -3,6 +3,7 @@
 //! This crate is separate from `viaduct-fuzz`, which is optimised and so compiles more slowly.
 #![forbid(unsafe_code)]
 
+mod bfd;
 mod bgp;
 mod cni;
 mod config;
@@ -32,6 +33,7 @@ pub type Check = fn(&[u8]) -> bool;
 
 /// The targets, by the name of their directory in `fuzz/corpus/`.
 pub const TARGETS: &[(&str, Check)] = &[
+    ("bfd", bfd::check),
     ("bgp", bgp::check),
     ("cluster", objects::check_cluster_cache),
     ("cni", cni::check),

@@ -1,12 +1,13 @@
-//! Translates MetalLB's BGPPeer, BGPAdvertisement and Community.
+//! Translates MetalLB's BGPPeer, BGPAdvertisement, BFDProfile and Community.
 
 use serde_json::{Value, json};
+use viaduct_api::finding::Verdict;
 use viaduct_kubernetes::ListedObject;
 
 use super::spec::{selector, selector_texts, take, take_list};
 use super::{Translation, of_kind};
 use crate::migrate::pools::is_pool;
-use crate::migrate::verdicts::items;
+use crate::migrate::verdicts::{finding, items};
 
 pub(super) fn translate(to: &mut Translation<'_>, objects: &[ListedObject]) {
     let mut aliases = Vec::new();
@@ -14,8 +15,30 @@ pub(super) fn translate(to: &mut Translation<'_>, objects: &[ListedObject]) {
         to.verdicts.list(index);
         aliases.extend(items(&object.json["spec"]["communities"]));
     }
+    for (index, object) in of_kind(objects, "BFDProfile") {
+        let mut spec = object.json["spec"].clone();
+        // It applies only to multihop sessions, which are reported with their peers.
+        take(&mut spec, "/minimumTtl");
+        let keys = "receiveInterval transmitInterval detectMultiplier passiveMode";
+        let name: &str = &object.reference.name.name;
+        to.add_bfd_profile(index, copy(&mut spec, keys, json!({"name": name})));
+        to.report_rest(index, "spec", &spec);
+    }
     for (index, object) in of_kind(objects, "BGPPeer") {
         let mut spec = object.json["spec"].clone();
+        if spec["ebgpMultiHop"] == true
+            && take(&mut spec, "/bfdProfile")
+                .as_str()
+                .is_some_and(|it| !it.is_empty())
+        {
+            let texts = [
+                "spec.bfdProfile",
+                "Viaduct has no multihop BFD",
+                "the peer is translated without BFD",
+                "peer with a directly connected router, or use `route_table` with BIRD or FRR",
+            ];
+            to.verdicts.add(index, finding(Verdict::Refused, texts));
+        }
         to.add_peer(index, peer(&object.reference.name.name, &mut spec));
         to.report_rest(index, "spec", &spec);
     }
@@ -62,7 +85,8 @@ fn peer(name: &str, spec: &mut Value) -> Value {
         "keepaliveTimeSeconds": seconds(take(spec, "/keepaliveTime")),
         "nodeSelectors": selector_texts(&take_list(spec, "/nodeSelectors")),
     });
-    let keys = "myASN peerASN peerAddress peerPort sourceAddress routerID ebgpMultiHop enableGracefulRestart";
+    let keys = "myASN peerASN peerAddress peerPort sourceAddress routerID ebgpMultiHop \
+                enableGracefulRestart bfdProfile";
     copy(spec, keys, entry)
 }
 

@@ -23,12 +23,14 @@ const KEYS: &str = "myASN=my_asn peerASN=peer_asn peerAddress=peer_address peerP
     restartTimeSeconds=restart_time_s ebgpMultiHop=ebgp_multihop nodeSelectors=node_selectors \
     podCIDRs=pod_cidrs ipAddressPools=ip_address_pools serviceSelectors=service_selectors \
     localPref=local_pref aggregationLength=aggregation_length \
-    aggregationLengthV6=aggregation_length_v6";
+    aggregationLengthV6=aggregation_length_v6 bfdProfile=bfd_profile \
+    receiveInterval=receive_interval_ms transmitInterval=transmit_interval_ms \
+    detectMultiplier=detect_multiplier passiveMode=passive_mode";
 
 /// Returns whether this module gives the verdict on an object.
 pub(super) fn is_translated(object: &ListedObject) -> bool {
     let kinds = match group(object) {
-        "metallb.io" => "BGPPeer BGPAdvertisement Community",
+        "metallb.io" => "BGPPeer BGPAdvertisement BFDProfile Community",
         "cilium.io" => "CiliumBGPClusterConfig CiliumBGPPeerConfig CiliumBGPAdvertisement",
         _ => return false,
     };
@@ -43,6 +45,7 @@ pub(super) fn check(verdicts: &mut Verdicts, config: &Config, replaces_metallb: 
         config,
         peers: Vec::new(),
         advertisements: Vec::new(),
+        bfd_profiles: Vec::new(),
     };
     if replaces_metallb {
         metallb::translate(&mut translation, &objects);
@@ -51,6 +54,7 @@ pub(super) fn check(verdicts: &mut Verdicts, config: &Config, replaces_metallb: 
     let Translation {
         peers,
         advertisements,
+        bfd_profiles,
         ..
     } = translation;
     if peers.is_empty() {
@@ -65,7 +69,18 @@ pub(super) fn check(verdicts: &mut Verdicts, config: &Config, replaces_metallb: 
     if config.load_balancer.is_none() && advertisements.iter().any(|it| it["podCIDRs"] != true) {
         verdicts.note("the BGP advertisements need pools in [load_balancer], and none is known");
     }
-    verdicts.values["bgp"] = json!({ "peers": peers, "advertisements": advertisements });
+    if peers.iter().any(|it| it["enableGracefulRestart"].is_null()) {
+        verdicts.note(
+            "BGP graceful restart is on by default, unlike in MetalLB and Cilium: routes survive \
+             an agent's restart, but a dead node's stay up to 120 s longer; use BFD, or set \
+             `enableGracefulRestart: false`",
+        );
+    }
+    verdicts.values["bgp"] = without_empty(json!({
+        "peers": peers,
+        "advertisements": advertisements,
+        "bfdProfiles": bfd_profiles,
+    }));
 }
 
 /// Returns the translated objects of one kind, each with its index.
@@ -83,11 +98,30 @@ struct Translation<'a> {
     config: &'a Config,
     peers: Vec<Value>,
     advertisements: Vec<Value>,
+    bfd_profiles: Vec<Value>,
 }
 
 impl Translation<'_> {
     fn has_peer(&self, name: &Value) -> bool {
         self.peers.iter().any(|it| it["name"] == *name)
+    }
+
+    /// Adds the BFD profile of the object at `index`, unless it is invalid.
+    fn add_bfd_profile(&mut self, index: usize, profile: Value) {
+        self.bfd_profiles.push(without_empty(profile));
+        let placeholder = json!({"myASN": 1, "peerASN": 1, "peerAddress": "192.0.2.254"});
+        match self.parse(&table("peers", &placeholder)) {
+            Ok(parsed) => {
+                let added = parsed.bfd_profiles.last();
+                self.compare(index, |it| {
+                    it.bfd_profiles.iter().any(|it| Some(it) == added)
+                });
+            }
+            Err(why) => {
+                self.bfd_profiles.pop();
+                self.refuse(index, &why);
+            }
+        }
     }
 
     /// Adds a peer of the object at `index`, unless it is invalid.
@@ -163,7 +197,10 @@ impl Translation<'_> {
                 })
                 .collect(),
         };
-        all_features(&(pools + tables))?.bgp.ok_or_else(String::new)
+        let profiles = self.bfd_profiles.iter().map(|it| table("bfd_profiles", it));
+        all_features(&(pools + tables + &profiles.collect::<String>()))?
+            .bgp
+            .ok_or_else(String::new)
     }
 
     /// Returns whether the planned configuration has an entry, and adds a finding if not.
@@ -211,11 +248,9 @@ impl Translation<'_> {
                 "the field is ignored",
                 fix,
             ];
-            // These fields only tune how a session starts.
-            let is_minor = path
-                .rsplit('.')
-                .next()
-                .is_some_and(|it| lists("connectTime connectRetryTimeSeconds localPort", it));
+            // These fields only tune how a session starts, or how soon a failure is detected.
+            let minor = "connectTime connectRetryTimeSeconds localPort echoMode echoInterval";
+            let is_minor = path.rsplit('.').next().is_some_and(|it| lists(minor, it));
             let verdict = if is_minor {
                 Verdict::Differs
             } else {

@@ -35,4 +35,15 @@ pub(super) fn sessions(all: &mut Metrics, sessions: &[BgpSession]) {
             family.set([("peer", &it.name), ("reason", reason)], *count);
         }
     }
+    let with_bfd = sessions
+        .iter()
+        .filter_map(|it| Some((&it.name, it.bfd.as_ref()?)));
+    let family = all.gauge("viaduct_bfd_session_up", "Whether the BFD session is up.");
+    for (name, it) in with_bfd.clone() {
+        family.set([("peer", name)], it.up);
+    }
+    let family = all.counter("viaduct_bfd_failures", "Failures of the BFD session.");
+    for (name, it) in with_bfd {
+        family.set([("peer", name)], it.failures);
+    }
 }

@@ -1,0 +1,110 @@
+//! BFD against BIRD and FRR. Every wait is shorter than the hold time and the restart time.
+
+use std::net::UdpSocket;
+use std::thread::sleep;
+use std::time::Duration;
+
+use viaduct_api::bgp::BfdSession;
+
+use super::rig::{POOL, WEB, await_established, await_problem, peer, service, sessions};
+use super::routers::{Daemon, Router};
+use crate::common::{TestAgent, TopologyBuilder, wait_for};
+
+/// The detection time of [`keys`]. It outlasts the stalls of a busy machine.
+const DETECTION_MS: u64 = 6000;
+
+fn keys(router: &str) -> String {
+    let peer = peer(router, 65001, "name = 'tor'\nbfd_profile = 'slow'");
+    format!("{POOL}{peer}[[bgp.bfd_profiles]]\nname = 'slow'\ndetect_multiplier = 20\n[metrics]")
+}
+
+fn bfd(agent: &TestAgent) -> BfdSession {
+    let session = sessions(agent).pop();
+    session.and_then(|it| it.bfd).unwrap_or_default()
+}
+
+fn await_bfd(agent: &TestAgent, detection_ms: u64) {
+    await_established(agent);
+    wait_for("BFD", || bfd(agent).detection_time_ms == detection_ms);
+}
+
+fn routes_survive_a_restart_but_no_power_loss(daemon: Daemon, subnet: &str) {
+    let hosts = TopologyBuilder::<1>::new();
+    let (bed, node) = (&hosts.bed, format!("{subnet}1"));
+    let router = match daemon {
+        Daemon::Frr => Router::frr(bed, &hosts.outside, &node, &["bfd 30 300 300"]),
+        _ => Router::bird(bed, &hosts.outside, &[format!("{node} as 65001; bfd on")]),
+    };
+    service(bed, "web", 7, "Cluster");
+    let mut cluster = hosts.start_with_keys([], &keys(&format!("{subnet}50")));
+    let [agent] = &mut cluster.agents;
+    router.await_next_hops(&WEB, &[1]);
+    let _monitor = router.monitor();
+    await_bfd(agent, DETECTION_MS);
+
+    agent.stop();
+    sleep(Duration::from_millis(DETECTION_MS + 1000));
+    agent.start();
+    await_bfd(agent, DETECTION_MS);
+    agent.reload(|it| it.replace("multiplier = 20", "multiplier = 21"));
+    await_bfd(agent, DETECTION_MS + 300);
+    assert_eq!((&*router.removals(), bfd(agent).failures), ("", 0));
+
+    agent.namespace.run(
+        "nft add table inet power { chain off { type filter hook output priority 0 ; \
+         oifname eth0 drop ; } ; }",
+    );
+    for prefix in ["203.0.113.7", "2001:db8:7::7"] {
+        wait_for(prefix, || router.removals().contains(prefix));
+    }
+    await_problem(agent, "the BFD session with tor is down");
+    agent.namespace.run("nft delete table inet power");
+    router.await_next_hops(&WEB, &[1]);
+    await_bfd(agent, DETECTION_MS + 300);
+    assert!(agent.command("status").1.contains("BFD"));
+    wait_for("the metrics", || {
+        let metrics = agent.namespace.http("http://127.0.0.1:7951/metrics", &[]);
+        metrics.is_some_and(|(_, text)| text.contains("viaduct_bfd_session_up{peer=\"tor\"} 1"))
+    });
+}
+
+#[test]
+fn bird_over_ipv6() {
+    routes_survive_a_restart_but_no_power_loss(Daemon::Bird, "fd00:99::");
+}
+
+#[test]
+fn frr_over_ipv4() {
+    routes_survive_a_restart_but_no_power_loss(Daemon::Frr, "192.0.2.");
+}
+
+#[test]
+fn a_taken_port_is_reported_and_routed_packets_are_ignored() {
+    let hosts = TopologyBuilder::<1>::new();
+    let cluster = hosts.start_with_keys([], &keys("192.0.2.50").replace("bfd_profile =", "#bfd ="));
+    let [agent] = &cluster.agents;
+    let bind = || UdpSocket::bind("0.0.0.0:3784").expect("a free port");
+    let (other, router) = (agent.namespace.enter(bind), cluster.outside.enter(bind));
+    agent.reload(|it| it.replace("#bfd =", "bfd_profile ="));
+    await_problem(agent, "cannot listen on UDP port 3784");
+    drop(other);
+
+    // The packet has a detection time of 255 s.
+    let send = |state: u8, ttl| {
+        let rest = b"\xff\x18\0\0\0\x02\0\0\0\x01\0\x0f\x42\x40\0\x0f\x42\x40\0\0\0\0";
+        let packet = [&[0x20, state << 6][..], &rest[..]].concat();
+        router.set_ttl(ttl).expect("a socket");
+        router.send_to(&packet, "192.0.2.1:3784").expect("sent");
+    };
+    let [admin_down, down, init] = [0, 1, 2];
+    for (ttl, failures) in [(254, 0), (255, 1)] {
+        wait_for("BFD", || {
+            send(init, 255);
+            bfd(agent).up
+        });
+        send(down, ttl);
+        send(admin_down, 255);
+        await_problem(agent, "the peer has turned BFD off");
+        assert_eq!(bfd(agent).failures, failures);
+    }
+}
