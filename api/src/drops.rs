@@ -60,7 +60,7 @@ pub enum DropVerdict {
     Dropped,
     /// An eBPF program dropped the packets. These drops are counted per interface.
     Hook,
-    /// The kernel dropped the packets at an AF_XDP socket or in conntrack.
+    /// The kernel dropped the packets at an AF_XDP socket, in conntrack or by an nftables rule.
     Kernel,
     /// Network policies denied the packets.
     Policy,

@@ -55,7 +55,7 @@ pub use options::{
     RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
 pub use preview::{StartupPreview, preview};
-pub use ruleset::deny_counters::{DenyCounter, conntrack_quota_drops, deny_counters};
+pub use ruleset::deny_counters::{DenyCounter, DropCounters, drop_counters};
 pub use ruleset::render::ruleset;
 pub use server_interface::{
     ServerInterfaceError, ensure_server_interface, remove_server_interface,

@@ -25,4 +25,5 @@ pub use model::{
     RefCountedSet, Rule, Set, SourcePort, TABLE, Table, UnsupportedName, Value, Verdict,
     check_interface_name, owner, owner_comment, priority,
 };
+pub use viaduct_ir::RuleDrop;
 pub use writer::{ReconcileUrgency, TableEvent, TableWriter, WRITE_WAIT_TIMEOUT};

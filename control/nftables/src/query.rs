@@ -122,23 +122,6 @@ pub async fn installed_rules() -> Result<Vec<InstalledRule>, NftError> {
     .await
 }
 
-/// Returns the sum of the packet counters in one chain of Viaduct's table, or 0 without that chain.
-///
-/// # Errors
-///
-/// If the kernel cannot be queried.
-pub async fn counted_packets(chain: &'static str) -> Result<u64, NftError> {
-    let counts = read(move |socket| {
-        socket.dump(
-            MessageType::GetRule,
-            INET,
-            |request| request.string(TABLE_NAME, TABLE).string(RULE_CHAIN, chain),
-            |rule, found| found.extend(parse_rule(rule.attributes()).and_then(|it| it.packets)),
-        )
-    });
-    Ok(counts.await?.into_iter().sum())
-}
-
 /// The use and capacity of a set that rules fill.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetUsage {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
-use viaduct_agent::{DenyCounter, deny_counters};
+use viaduct_agent::{DenyCounter, drop_counters};
 use viaduct_api::change::{Done, ErrorReply, MetricsText};
 use viaduct_api::doctor::Diagnosis;
 use viaduct_api::encryption::RotatedKey;
@@ -76,11 +76,8 @@ impl ControlHandler {
                 to_json(&routes)
             }
             Request::Drops => {
-                let denials = policy_denials(&state).await;
-                let over_quota = viaduct_agent::conntrack_quota_drops()
-                    .await
-                    .unwrap_or_default();
-                to_json(&report::drops(&self.view(&state), &denials, over_quota))
+                let counters = drop_counters().await.unwrap_or_default();
+                to_json(&report::drops(&self.view(&state), &counters))
             }
             Request::Metrics => to_json(&self.metrics_text(&state).await),
             Request::Peers => {
@@ -264,7 +261,7 @@ async fn policy_denials(state: &StateSnapshot) -> Vec<DenyCounter> {
         return Vec::new();
     }
     // If nftables cannot be read, it cannot be written either, and the status reports that.
-    deny_counters().await.unwrap_or_default()
+    drop_counters().await.unwrap_or_default().denials
 }
 
 /// Builds the reply for an error. The error text is a single line, except for an `EntryError`,

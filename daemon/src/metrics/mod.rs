@@ -11,7 +11,7 @@ use hyper::header::ACCEPT;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use viaduct_agent::{DenyCounter, deny_counters};
+use viaduct_agent::{DenyCounter, drop_counters};
 use viaduct_kubernetes::EventReason;
 use viaduct_process::escape;
 use viaduct_process::http::{HttpServer, text_response};
@@ -124,9 +124,12 @@ impl MetricsService {
         let state = self.handlers.orchestrator.state();
         let refused = if state.desired.config().policies {
             let look = async |before: Option<_>| {
-                let found = timeout(POLICY_COUNTERS_TIMEOUT, deny_counters()).await;
+                let found = timeout(POLICY_COUNTERS_TIMEOUT, drop_counters()).await;
                 // After a failed read, keep the previous values.
-                let found = found.ok().and_then(Result::ok).map(Arc::new);
+                let found = found
+                    .ok()
+                    .and_then(Result::ok)
+                    .map(|it| Arc::new(it.denials));
                 found.or(before).unwrap_or_default()
             };
             self.denials.get(POLICY_COUNTERS_TTL, look).await

@@ -4,6 +4,7 @@
 #[path = "../../../tests/golden/file.rs"]
 mod file;
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::fs;
 use std::process::Command;
@@ -11,10 +12,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nix::sched::{CloneFlags, unshare};
-use viaduct_agent::{HostPort, ruleset};
-use viaduct_config::Config;
+use viaduct_agent::{AgentOptions, HostPort, ruleset};
+use viaduct_config::{Config, RateConfig};
 use viaduct_fib::POLICY_GENERATIONS;
-use viaduct_ir::Protocol;
+use viaduct_ir::{Protocol, RuleDrop};
 use viaduct_nftables::{Table, TableWriter};
 
 use super::compiled::ClusterCompiler;
@@ -28,6 +29,10 @@ const EVERYTHING: &str = "services = true\nexternal_ips = true\n[dns]\n";
 
 /// Returns the ruleset of `input/node.toml`, with `more` appended to its `[kubernetes]` table.
 fn table(more: &str) -> Table {
+    ruleset(&options(more), OVERLAY_MTU).expect("a ruleset")
+}
+
+fn options(more: &str) -> AgentOptions {
     let text = fs::read_to_string(file::path("input/node.toml")).unwrap();
     let manifests = file::path("input/manifests");
     let text = format!("{text}manifests = '{}'\n{more}", manifests.display());
@@ -51,7 +56,7 @@ fn table(more: &str) -> Table {
     fallback.services = services.map(|it| compiled.service_ruleset(&config, &it));
     let policies = compiled.policies(&desired, Some(&state));
     fallback.policies = policies.map(|it| compiled.policy_ruleset(&config, &it));
-    ruleset(&options, OVERLAY_MTU).expect("a ruleset")
+    options
 }
 
 /// Returns the test's `hostPort` mappings. They are built here because only a CNI request can
@@ -107,6 +112,59 @@ fn nftables_with_services_and_policies() {
 #[test]
 fn nftables_beside_kube_proxy() {
     file::assert_golden(&[("kube-proxy.nft", normalize(&table("").script()))]);
+}
+
+/// Like [`table`], with the features that the input files leave out: encryption, a source grant, a
+/// failed bandwidth limit, a pod on the SNAT address, and the DNS proxy.
+fn table_with_rare_rules(more: &str) -> Table {
+    let mut options = options(&format!("cilium_policies = true\n{more}[encryption]\n"));
+    for pod in options.ports.iter_mut().filter(|it| it.network == 0) {
+        pod.granted_sources.push("203.0.113.0/24".parse().unwrap());
+        pod.endpoint.addresses.push([10, 244, 1, 1].into());
+        pod.endpoint.egress = Some(RateConfig {
+            bits_per_second: 1 << 20,
+            burst_bits: 1 << 20,
+        });
+    }
+    let rules = options
+        .fallback
+        .as_mut()
+        .and_then(|it| it.policies.as_mut());
+    let policies = Arc::make_mut(&mut Arc::make_mut(rules.unwrap()).policies);
+    let proxy = Arc::make_mut(policies.dns_proxy.get_or_insert_default());
+    proxy.listen = vec!["10.244.1.0:18053".parse().unwrap()];
+    ruleset(&options, OVERLAY_MTU).expect("a ruleset")
+}
+
+/// `viaduct drops` finds a policy's denials by their chain, and all other drops by their comment.
+#[test]
+fn every_drop_rule_has_a_counter_and_a_reason() {
+    let tables = [
+        table(""),
+        table(&format!("fast_node_ports = true\n{EVERYTHING}")),
+        table_with_rare_rules("policies = true\n"),
+        table_with_rare_rules(EVERYTHING),
+    ];
+    let mut unused: BTreeSet<_> = RuleDrop::ALL.iter().copied().collect();
+    let mut is_policy_chain = false;
+    for line in tables.map(|it| it.script()).concat().lines() {
+        if let Some(name) = line.trim().strip_prefix("chain ") {
+            is_policy_chain = name.starts_with("policy_") || name.starts_with("reply_");
+        }
+        let (rule, comment) = line.split_once(" comment ").unwrap_or((line, ""));
+        let has = |word| rule.split([' ', ',', ';']).any(|it| it == word);
+        if has("drop") || has("reject") {
+            assert!(has("counter"), "no counter: {line}");
+            let reason = RuleDrop::from_label(comment.trim_matches('"'));
+            assert_ne!(
+                reason.is_some(),
+                is_policy_chain,
+                "needs one reason: {line}"
+            );
+            unused.retain(|it| Some(*it) != reason);
+        }
+    }
+    assert!(unused.is_empty(), "no table has rules for {unused:?}");
 }
 
 /// Runs `load` in a new network namespace, and returns `nft`'s listing of the resulting ruleset.

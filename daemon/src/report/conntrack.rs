@@ -67,13 +67,6 @@ pub(super) const CONNTRACK: (&str, &str) = (
      (nf_conntrack_max), or NAT had no free source port.",
 );
 
-/// The name and description of the drop reason for a pod with too many connections.
-pub(super) const QUOTA: (&str, &str) = (
-    "conntrack-quota",
-    "The conntrack table was nearly full of established flows, and the pod was above its share. \
-     Raising nf_conntrack_max raises this quota.",
-);
-
 /// Returns the number of packets that conntrack has dropped, or 0 without
 /// `CONFIG_NF_CONNTRACK_PROCFS`.
 pub(super) fn dropped() -> u64 {

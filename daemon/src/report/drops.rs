@@ -1,19 +1,20 @@
 //! Reports dropped packets by port and reason, from the workers, their AF_XDP sockets, the eBPF
-//! programs, conntrack and network policies.
+//! programs, conntrack and nftables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
-use viaduct_agent::{DenyCounter, PortStatus};
+use viaduct_agent::{DenyCounter, DropCounters, PortStatus};
 use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::drops::{DeniedBy, DropRow, DropVerdict, Drops};
 use viaduct_fib::PortId;
+use viaduct_ir::RuleDrop;
 use viaduct_model::ObjectName;
 use viaduct_policy::{Direction, selecting_policies};
 use viaduct_router::{BpfVerdictCounts, DropReason, DsrDrops, Router, SocketTotals};
 
 use super::ReportView;
-use super::conntrack::{self, CONNTRACK, QUOTA};
+use super::conntrack::{self, CONNTRACK};
 use super::dsr::dsr_drops;
 use super::memif::TAP_FULL;
 use crate::datapath::counter_history::{CounterSample, WorkerSample};
@@ -34,15 +35,17 @@ pub(super) const SEVERAL: &str = "(several)";
 /// The placeholder that `viaduct drops` shows as the port name in a row that covers all interfaces.
 const ALL: &str = "(all)";
 
-/// Builds the reply to `viaduct drops`. `over_quota` counts the drops by the conntrack quota.
-pub(crate) fn drops(view: &ReportView<'_>, denials: &[DenyCounter], over_quota: u64) -> Drops {
+/// Builds the reply to `viaduct drops`.
+pub(crate) fn drops(view: &ReportView<'_>, counters: &DropCounters) -> Drops {
     let mut list = datapath_rows(view);
-    if over_quota > 0 {
-        let (all, (reason, meaning)) = (DropRowPort::named(ALL), QUOTA);
-        list.push(row(&all, DropVerdict::Kernel, reason, over_quota, meaning));
-    }
+    let all = DropRowPort::named(ALL);
+    list.extend(
+        counters.by_reason.iter().map(|(it, &packets)| {
+            row(&all, DropVerdict::Kernel, it.label(), packets, it.meaning())
+        }),
+    );
     let pods = PodLookup::new(view.state);
-    let denials = sum_over_chains(denials);
+    let denials = sum_over_chains(&counters.denials);
     let denied = PolicyDenials::all(view, &pods, &denials);
     list.extend(denied.iter().map(policy_row));
     Drops { drops: list }
@@ -356,7 +359,8 @@ pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
             bail!("--reason: {named:?} counts network policy denials; use --verdict refused");
         }
         let sockets = socket_drops(SocketTotals::default());
-        if [CONNTRACK.0, QUOTA.0, TAP_FULL.0].contains(&named)
+        if [CONNTRACK.0, TAP_FULL.0].contains(&named)
+            || RuleDrop::from_label(named).is_some()
             || (dsr_drops(DsrDrops::default()).iter()).any(|it| it.0 == named)
             || sockets.iter().any(|(_, name, ..)| *name == named)
         {
@@ -470,6 +474,7 @@ mod tests {
         for (reason, expected) in [
             ("egress", "--verdict refused"),
             ("conntrack", "only counts"),
+            ("no-backend", "only counts"),
             ("rx-ring-full", "only counts"),
             ("misspelt", "unknown drop reason"),
         ] {

@@ -22,7 +22,7 @@ use viaduct_nftables::Field::{
     Saddr, SaddrType, SourceMac, UdpDport,
 };
 use viaduct_nftables::{
-    Chain, Element, Family, Field, Hook, Key, Rule, Set, Table, Value, Verdict, priority,
+    Chain, Element, Family, Field, Hook, Key, Rule, RuleDrop, Set, Table, Value, Verdict, priority,
 };
 
 use super::node_sets::{NodeSets, node_set};
@@ -86,7 +86,10 @@ pub(super) fn fill(
     add_pod_sets(table, options, macs);
     table.add_chain(TUNNELS, tunnels(network, nodes));
     table.add_chain(DISCOVERY, discovery());
-    table.add_chain(FOREIGN_SOURCE, Chain::new([Rule::new().counter().drop()]));
+    table.add_chain(
+        FOREIGN_SOURCE,
+        Chain::new([Rule::new().drop(RuleDrop::Spoofed)]),
+    );
     table.add_chain(FOREIGN_SOURCE6, foreign_source6());
     for (family, chain) in [(V4, FOREIGN_SOURCE), (V6, FOREIGN_SOURCE6)] {
         for granted in source_grants::sent(&options.ports, family) {
@@ -224,12 +227,11 @@ fn tunnels(network: &NetworkOptions, nodes: &NodeSets) -> Chain {
         Rule::new()
             .is(VNI, DSR_VNI)
             .not_in_set(Saddr(family), node_set(family))
-            .counter()
-            .drop()
+            .drop(RuleDrop::UnknownVtep)
     }));
     rules.push(Rule::new().is_not(VNI, network.vni).accept());
     rules.extend(nodes.accept_known_sources());
-    rules.push(Rule::new().counter().drop());
+    rules.push(Rule::new().drop(RuleDrop::UnknownVtep));
     Chain::new(rules)
 }
 
@@ -255,8 +257,7 @@ fn default_network(options: &AgentOptions) -> Chain {
         drop_spoofed_mac(),
         Rule::new()
             .is_any_of(Icmpv6Type, [Value::ROUTER_ADVERT, Value::REDIRECT])
-            .counter()
-            .drop(),
+            .drop(RuleDrop::RouterMessage),
         foreign_source(V4).goto(FOREIGN_SOURCE),
         foreign_source(V6).goto(FOREIGN_SOURCE6),
     ]);
@@ -269,16 +270,19 @@ fn check_destination() -> [Rule; 3] {
     [
         Rule::new()
             .is_any_of(Daddr(V4), FORBIDDEN_DESTINATIONS)
-            .counter()
-            .drop(),
+            .drop(RuleDrop::Multicast),
         Rule::new().is(Daddr(V6), MULTICAST6).jump(DISCOVERY),
-        Rule::new().is(Daddr(V6), MULTICAST6).counter().drop(),
+        Rule::new()
+            .is(Daddr(V6), MULTICAST6)
+            .drop(RuleDrop::Multicast),
     ]
 }
 
 /// Returns the chain for packets from a granted prefix, which may contain an address of this host.
 fn granted_source() -> Chain {
-    let of_host = Rule::new().is(SaddrType, Value::LOCAL).counter().drop();
+    let of_host = Rule::new()
+        .is(SaddrType, Value::LOCAL)
+        .drop(RuleDrop::Spoofed);
     Chain::new([of_host].into_iter().chain(check_destination()))
 }
 
@@ -287,7 +291,7 @@ fn other_networks() -> Chain {
     Chain::new([
         drop_spoofed_mac(),
         Rule::new().jump(DISCOVERY),
-        Rule::new().counter().drop(),
+        Rule::new().drop(RuleDrop::NoFallback),
     ])
 }
 
@@ -300,15 +304,16 @@ fn foreign_source6() -> Chain {
     Chain::new([
         Rule::new()
             .is_none_of(Saddr(V6), [UNSPECIFIED6, LINK_LOCAL6])
-            .counter()
-            .drop(),
+            .drop(RuleDrop::Spoofed),
         Rule::new().jump(DISCOVERY),
         Rule::new()
             .is(Saddr(V6), LINK_LOCAL6)
             .is(Daddr(V6), LINK_LOCAL6)
             .is(L4Proto, Value::ICMPV6)
             .return_to_caller(),
-        Rule::new().counter().drop(),
+        // Every IPv6 interface sends MLD reports.
+        (Rule::new().is(Daddr(V6), MULTICAST6)).drop(RuleDrop::Multicast),
+        Rule::new().drop(RuleDrop::Spoofed),
     ])
 }
 
@@ -351,7 +356,7 @@ fn drop_vxlan_to_nodes(port: u16) -> [Rule; 3] {
         vxlan().in_set(Daddr(V6), node_set(V6)),
         vxlan().is(DaddrType, Value::LOCAL),
     ]
-    .map(|rule| rule.counter().drop())
+    .map(|rule| rule.drop(RuleDrop::TunnelFromPod))
 }
 
 /// Returns the rule that drops frames with a spoofed source MAC, for pods whose MAC is known.
@@ -359,8 +364,7 @@ fn drop_spoofed_mac() -> Rule {
     Rule::new()
         .in_set(Iifname, KNOWN_MACS)
         .not_in_set([Iifname, SourceMac], POD_MACS)
-        .counter()
-        .drop()
+        .drop(RuleDrop::Spoofed)
 }
 
 #[cfg(test)]
@@ -460,7 +464,13 @@ mod tests {
         let own_macs = drop_spoofed_mac().to_string();
         assert_eq!(
             rules,
-            ["", &*own_macs, "jump discovery", "counter drop", ""]
+            [
+                "",
+                &*own_macs,
+                "jump discovery",
+                r#"counter drop comment "no-slow-path""#,
+                ""
+            ]
         );
         let discovery = text.split("chain discovery {").nth(1).expect(&text);
         let accepted = discovery.lines().filter(|line| line.ends_with("accept"));

@@ -24,14 +24,16 @@ use std::time::Duration;
 
 use viaduct_nftables::Direction::Original;
 use viaduct_nftables::Field::{Constant, CtId, CtSaddr, CtStatus, IpFamily, L4Proto, Mark, Saddr};
-use viaduct_nftables::{Chain, Expr, Family, Field, Hook, Rule, Set, Table, Value, priority};
+use viaduct_nftables::{
+    Chain, Expr, Family, Field, Hook, Rule, RuleDrop, Set, Table, Value, priority,
+};
 
 use super::node_sets::NodeSets;
 use super::{notrack, of_family};
 use crate::options::NetworkOptions;
 
 /// The chain that drops and counts the packets above the quota.
-pub(crate) const CHAIN: &str = "conntrack_quota";
+const CHAIN: &str = "conntrack_quota";
 const ADMIT: &str = "quota_admit";
 const BLOCK: &str = "quota_block";
 const CHECK_SHARE: &str = "quota_check_share";
@@ -134,7 +136,7 @@ pub(super) fn fill(
     table.add_chain(BLOCK, Chain::new(block));
     let is_full = Rule::new().in_set(flag(), FULL);
     table.prepend_rule(notrack::RECEIVED, is_full.jump(BLOCK));
-    deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).counter().drop()));
+    deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).drop(RuleDrop::ConntrackQuota)));
     table.add_chain(CHAIN, Chain::new(deny));
     table.add_chain(RECORD, record(rare, &families));
     for set in [SAMPLES, OVERFLOW] {

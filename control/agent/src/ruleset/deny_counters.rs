@@ -1,10 +1,10 @@
-//! Reads the nftables counters that count the packets denied by network policies.
+//! Reads the nftables counters of dropped packets, including those that network policies deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use viaduct_nftables::query::{self, InstalledRule};
-use viaduct_nftables::{NftError, Verdict};
+use viaduct_nftables::{NftError, RuleDrop, Verdict};
 
 /// The verdict maps from a pod's IPv4 address to its policy chain, each with a flag that is `true`
 /// for ingress. The names of the IPv6 maps end in `6`.
@@ -42,12 +42,20 @@ pub struct DenyCounter {
     pub packets: u64,
 }
 
-/// Returns this node's nonzero counters of packets that network policies have denied. A counter
-/// restarts at 0 when the rules of its nftables chain change.
+/// The nonzero counters of the nftables rules that drop packets.
+#[derive(Debug, Default)]
+pub struct DropCounters {
+    /// The packets that network policies have denied.
+    pub denials: Vec<DenyCounter>,
+    /// The packets that all other rules have dropped.
+    pub by_reason: BTreeMap<RuleDrop, u64>,
+}
+
+/// Reads this node's counters. A counter restarts at 0 when the rules of its nftables chain change.
 ///
 /// # Errors
 /// Fails if the rules or the maps cannot be read from the kernel.
-pub async fn deny_counters() -> Result<Vec<DenyCounter>, NftError> {
+pub async fn drop_counters() -> Result<DropCounters, NftError> {
     let rules = query::installed_rules().await?;
     let mut chains = PodsByChain::new();
     for (map, ingress) in DISPATCH_MAPS {
@@ -60,15 +68,22 @@ pub async fn deny_counters() -> Result<Vec<DenyCounter>, NftError> {
             }
         }
     }
-    Ok(attribute_counters(&rules, chains))
+    Ok(DropCounters {
+        denials: attribute_counters(&rules, chains),
+        by_reason: sum_by_reason(&rules),
+    })
 }
 
-/// Returns the number of packets that were dropped because a pod had used up its conntrack quota.
-///
-/// # Errors
-/// Fails if the rules cannot be read from the kernel.
-pub async fn conntrack_quota_drops() -> Result<u64, NftError> {
-    query::counted_packets(super::conntrack_quota::CHAIN).await
+/// Sums the nonzero counters of the rules that have a [`RuleDrop`].
+fn sum_by_reason(rules: &[InstalledRule]) -> BTreeMap<RuleDrop, u64> {
+    let mut sums = BTreeMap::new();
+    for rule in rules {
+        let reason = rule.comment.as_deref().and_then(RuleDrop::from_label);
+        if let (Some(reason), Some(packets @ 1..)) = (reason, rule.packets) {
+            *sums.entry(reason).or_default() += packets;
+        }
+    }
+    sums
 }
 
 /// Sums the counters in `rules` by chain and policy rule, and attributes each sum to the pods that

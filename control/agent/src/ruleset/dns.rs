@@ -16,7 +16,8 @@ use viaduct_fib::DNS_HEARTBEAT;
 use viaduct_ir::{DnsFallbacks, Frontend, Protocol};
 use viaduct_nftables::Field::{CtSaddr, Daddr, Dport, L4Proto, Random, Saddr, UdpDport};
 use viaduct_nftables::{
-    Chain, Direction, Element, Expr, Family, Field, Hook, Key, Rule, Set, Table, Value, priority,
+    Chain, Direction, Element, Expr, Family, Field, Hook, Key, Rule, RuleDrop, Set, Table, Value,
+    priority,
 };
 
 use super::dns_liveness::{add_crash_chains, add_heartbeat, alive_key};
@@ -60,7 +61,7 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, nodes: &NodeSets
             .is_any_of(L4Proto, [Value::TCP, Value::UDP])
             .is(Dport, DNS_PORT);
         redirect.push(external_query.clone().dnat(family, own));
-        relay.push(external_query.counter().drop());
+        relay.push(external_query.drop(RuleDrop::DnsRelay));
     }
     table.add_chain(
         "dns_redirect",

@@ -10,7 +10,9 @@ use viaduct_fib::HeartbeatMarks;
 use viaduct_nftables::Field::{
     CtDirection, CtMark, IcmpType, Icmpv6Type, L4Proto, Mark, Payload, Sport, TcpFlags, UdpDport,
 };
-use viaduct_nftables::{Chain, Element, Expr, Family, Hook, Rule, Set, Table, Value, priority};
+use viaduct_nftables::{
+    Chain, Element, Expr, Family, Hook, Rule, RuleDrop, Set, Table, Value, priority,
+};
 
 /// How long a server counts as alive after a heartbeat.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +70,7 @@ pub(super) fn add_crash_chains(
                 .then(&to_server)
                 .is_not(CtMark.masked(DELIVERED_BIT), 0_u32)
                 .delete_from_set(set, alive_key(), None),
-            tcp_refusal(port).then(&to_server).counter().drop(),
+            tcp_refusal(port).then(&to_server).drop(RuleDrop::DnsDown),
         ]);
     }
     let input = Chain::filter(Hook::Input, AFTER_FIREWALLS, input);

@@ -4,7 +4,9 @@ use viaduct_fib::HOST_REPLY_PRIORITY;
 use viaduct_nftables::Field::{
     CtDirection, Daddr, DaddrType, Dport, Iifname, L4Proto, Priority, Saddr, SaddrType, UdpDport,
 };
-use viaduct_nftables::{Chain, Family, Hook, Rule, Set, SourcePort, Table, Value, priority};
+use viaduct_nftables::{
+    Chain, Family, Hook, Rule, RuleDrop, Set, SourcePort, Table, Value, priority,
+};
 
 use super::node_sets::node_set;
 use super::of_family;
@@ -20,8 +22,7 @@ pub(super) fn confine_vxlan(table: &mut Table, network: &NetworkOptions, underla
     let elsewhere = Rule::new()
         .is(UdpDport, network.udp_port)
         .is_not(Iifname, underlay)
-        .counter()
-        .drop();
+        .drop(RuleDrop::Unencrypted);
     let chain = Chain::filter(Hook::Input, priority::RAW, [elsewhere]);
     table.add_chain("plaintext_in", chain);
 }

@@ -8,7 +8,7 @@ use viaduct_nftables::Field::{
     CtDaddr, CtDirection, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr,
 };
 use viaduct_nftables::{
-    Chain, Direction, Element, Family, Hook, Rule, Set, Table, Value, priority,
+    Chain, Direction, Element, Family, Hook, Rule, RuleDrop, Set, Table, Value, priority,
 };
 
 use super::{antispoof, of_family};
@@ -127,7 +127,9 @@ fn mark_replies(underlay: Option<Value>) -> Chain {
 /// it. Other packets may belong to connections that conntrack never saw.
 pub(super) fn invalid_replies() -> [Rule; 2] {
     [
-        Rule::new().is(Mark, NAT_REPLY_MARK).counter().drop(),
+        Rule::new()
+            .is(Mark, NAT_REPLY_MARK)
+            .drop(RuleDrop::InvalidState),
         Rule::new().is(Mark, CONNTRACK_MARK).notrack(),
     ]
 }

@@ -3,7 +3,7 @@
 use viaduct_nftables::Field::{
     self, CtDaddr, CtSaddr, CtStatus, Daddr, Iifname, Oifname, Payload, TcpFlags,
 };
-use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, RuleDrop, Table, Value, priority};
 
 use super::node_sets::node_set;
 use super::pmtu_antispoof::too_big;
@@ -64,6 +64,5 @@ fn mtu_floor(options: &AgentOptions, overlay_mtu: u32) -> Rule {
             reported_mtu,
             u16::try_from(smallest.min(overlay_mtu)).unwrap_or(0),
         )
-        .counter()
-        .drop()
+        .drop(RuleDrop::TunnelMtu)
 }

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use viaduct_nftables::Field::{
     CtStatus, Daddr, DaddrType, IcmpCode, IcmpType, Icmpv6Type, Iifkind, Iifname, IpFamily, Payload,
 };
-use viaduct_nftables::{Chain, Family, Rule, Table, Value};
+use viaduct_nftables::{Chain, Family, Rule, RuleDrop, Table, Value};
 
 use super::node_sets::node_set;
 
@@ -57,7 +57,7 @@ fn from_pods(cluster: &[IpNet]) -> Chain {
             )
             .return_to_caller()
     });
-    Chain::new(inside.chain([Rule::new().counter().drop()]))
+    Chain::new(inside.chain([Rule::new().drop(RuleDrop::TunnelMtu)]))
 }
 
 /// Returns the chain that applies [`from_pods`] to errors addressed to this host that came from
@@ -86,8 +86,7 @@ fn forwarded_after_nat(underlay: Value) -> Chain {
             .in_set(Daddr(family), node_set(family))
             .has_flag(CtStatus, Value::SNAT | Value::DNAT)
             .is_not(Iifname, underlay)
-            .counter()
-            .drop()
+            .drop(RuleDrop::TunnelMtu)
     });
     Chain::new(rules)
 }

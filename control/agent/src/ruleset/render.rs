@@ -12,13 +12,16 @@ use crate::options::AgentOptions;
 ///
 /// It describes a host that has a firewall, both VXLAN devices with the MTU `overlay_mtu`, and tc
 /// programs on those devices and on every pod interface. Only configured pod MACs are known. The
-/// conntrack table has 262,144 entries, and the underlay's ifindex is 2.
+/// conntrack table has 262,144 entries, and the underlay's ifindex is 2. The host cannot apply
+/// bandwidth limits.
 pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
     let fallback_options = options.fallback.as_ref()?;
     let overlay = [&*fallback_options.device, &*fallback_options.device6];
     let pods = options.ports.iter();
     let interfaces = pods.clone().map(|pod| &*pod.interface);
     let followed: Vec<&str> = interfaces.chain(overlay).collect();
+    let limited = pods.clone().filter(|pod| pod.is_shaped(true));
+    let unshaped: Vec<&str> = limited.map(|pod| &*pod.interface).collect();
     let macs: PodMacs = pods
         .filter_map(|pod| Some((pod.interface.clone(), pod.configured_mac()?)))
         .collect();
@@ -32,7 +35,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
         RulesetInterfaces {
             overlay: &overlay,
             nat_tracked: &followed,
-            unshaped: &[],
+            unshaped: &unshaped,
             overlay_mtu,
         },
         fallback_options
@@ -42,6 +45,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             services: fallback_options.services.as_ref().map(|it| &it.table),
             policies: fallback_options.policies.as_deref(),
             dns: Some(&fallback_options.dns_fallbacks),
+            routed_prefixes: &fallback_options.routed_prefixes,
             lacks_zones: false,
             marks_forwarded: fallback_options.accept_forward,
             has_flowtable: false,

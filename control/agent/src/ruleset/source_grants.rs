@@ -5,7 +5,7 @@
 //! are SNATed to the gateway address, which is neither a pod's nor a node's identity.
 
 use viaduct_nftables::Field::{Daddr, Iifname, Oifname, Saddr};
-use viaduct_nftables::{Chain, Family, Field, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Family, Field, Hook, Rule, RuleDrop, Table, Value, priority};
 use viaduct_policy::ruleset::PolicyRuleset;
 
 use super::node_sets::node_set;
@@ -66,8 +66,7 @@ pub(super) fn fill(
                     // Outside the tunnel, only the sources of pods and nodes are encrypted.
                     let plaintext = (Rule::new().in_set(Daddr(family), node_set(family)))
                         .is_none_of(Oifname, overlay.iter().copied())
-                        .counter()
-                        .drop();
+                        .drop(RuleDrop::Unencrypted);
                     forward.push(sent.clone().then(&plaintext));
                     output.push(balanced.clone().then(&plaintext));
                 }

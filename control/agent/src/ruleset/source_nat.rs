@@ -22,7 +22,7 @@ use ipnet::IpNet;
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
 use viaduct_ir::gateway_address;
 use viaduct_nftables::Field::{CtStatus, Daddr, L4Proto, Mark, Oifname, Saddr, SaddrType, Sport};
-use viaduct_nftables::{Chain, Family, Hook, Rule, SourcePort, Table, Value, priority};
+use viaduct_nftables::{Chain, Family, Hook, Rule, RuleDrop, SourcePort, Table, Value, priority};
 use viaduct_services::ruleset::dnat_matches;
 
 use super::node_sets::node_set;
@@ -159,7 +159,7 @@ impl SourceNat<'_> {
                 self.snat(matches, to, SourcePort::Random).collect()
             }
             // The client would pass for this node or for a pod.
-            _ => vec![matches.counter().drop()],
+            _ => vec![matches.drop(RuleDrop::NoSnatAddress)],
         }
     }
 

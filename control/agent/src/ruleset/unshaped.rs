@@ -1,7 +1,7 @@
 //! The nftables rules that block a pod whose bandwidth limit cannot be applied.
 
 use viaduct_nftables::Field::{Iifname, Oifname};
-use viaduct_nftables::{Chain, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Hook, Rule, RuleDrop, Table, Value, priority};
 
 /// Adds the chains that drop the packets from and to `interfaces`, if there are any.
 pub(super) fn fill(table: &mut Table, interfaces: &[&str]) {
@@ -13,7 +13,7 @@ pub(super) fn fill(table: &mut Table, interfaces: &[&str]) {
         ("unshaped_out", Hook::Postrouting, Oifname),
     ] {
         let names = interfaces.iter().copied().map(Value::interface);
-        let rule = Rule::new().is_any_of(field, names).counter().drop();
+        let rule = Rule::new().is_any_of(field, names).drop(RuleDrop::Unshaped);
         table.add_chain(name, Chain::filter(hook, priority::RAW, [rule]));
     }
 }

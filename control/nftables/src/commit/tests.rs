@@ -83,7 +83,10 @@ fn table(numbers: &[u8], ranges: &[&str]) -> Table {
         let name = format!("pod_{number}");
         table.add_set(&*name, Set::new([Dport]));
         table.insert(&name, Element::new(u16::from(*number)));
-        let rule = Rule::new().in_set(Dport, &*name).counter().drop();
+        let rule = Rule::new()
+            .in_set(Dport, &*name)
+            .counter()
+            .verdict(Verdict::Drop);
         table.add_chain(
             &*name,
             Chain::new([listed, rule.comment("a \"quoted\" name")]),

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use viaduct_ir::RuleDrop;
+
 use super::Name;
 use super::field::{Expr, Family, Field};
 use super::value::Value;
@@ -93,8 +95,8 @@ pub(crate) enum Statement {
 ///     .is(Field::UdpDport, 8472_u16)
 ///     .in_set(Field::Daddr(Family::V4), "nodes")
 ///     .counter()
-///     .drop();
-/// assert_eq!(rule.to_string(), "udp dport 8472 ip daddr @nodes counter drop");
+///     .accept();
+/// assert_eq!(rule.to_string(), "udp dport 8472 ip daddr @nodes counter accept");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[must_use]
@@ -228,9 +230,13 @@ impl Rule {
         self.verdict(Verdict::Accept)
     }
 
-    /// Applies [`Verdict::Drop`].
-    pub fn drop(self) -> Self {
-        self.verdict(Verdict::Drop)
+    /// Counts the packet under `reason`, and drops it.
+    pub fn drop(self, reason: RuleDrop) -> Self {
+        self.count_as(reason).verdict(Verdict::Drop)
+    }
+
+    fn count_as(self, reason: RuleDrop) -> Self {
+        self.counter().comment(reason.label())
     }
 
     /// Applies [`Verdict::Return`].
@@ -305,13 +311,13 @@ impl Rule {
     }
 
     /// Drops the packet and replies with an ICMP "port unreachable" error.
-    pub fn reject(self) -> Self {
-        self.push(Statement::Reject)
+    pub fn reject(self, reason: RuleDrop) -> Self {
+        self.count_as(reason).push(Statement::Reject)
     }
 
     /// Drops a TCP segment and replies with a reset.
-    pub fn reject_with_tcp_reset(self) -> Self {
-        self.push(Statement::RejectWithTcpReset)
+    pub fn reject_with_tcp_reset(self, reason: RuleDrop) -> Self {
+        self.count_as(reason).push(Statement::RejectWithTcpReset)
     }
 
     /// Adds `key` to a dynamic set, or restarts its timeout. For a map, `value` is the field that a

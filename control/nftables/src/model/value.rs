@@ -126,6 +126,7 @@ symbols! {
     FIN = TcpFlags(1) "fin";
     SYN = TcpFlags(2) "syn";
     RST = TcpFlags(4) "rst";
+    PSH = TcpFlags(8) "psh";
     ACK = TcpFlags(16) "ack";
     DESTINATION_UNREACHABLE = IcmpType(3) "destination-unreachable";
     PACKET_TOO_BIG = Icmpv6Type(2) "packet-too-big";

@@ -5,13 +5,15 @@ use ipnet::IpNet;
 use viaduct_nftables::Field::{
     CtDaddr, CtDport, CtState, CtStatus, Daddr, L4Proto, Saddr, SaddrType,
 };
-use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Direction, Family, Hook, Rule, RuleDrop, Table, Value, priority};
 
 use super::dsr;
 use super::sets::{ServiceSetKind, frontend_key, prefixes_of};
 
 /// The name of the [`refuse_chain`].
 pub(super) const REFUSE: &str = "refuse";
+/// The chain that drops the packets for a frontend whose backends are all on other nodes.
+pub(super) const NOT_LOCAL: &str = "no_local_backend";
 /// The name of the [`lookup_chain`].
 const LOOKUP: &str = "services";
 /// The chain that refuses new connections to a frontend without backends.
@@ -35,6 +37,8 @@ pub fn base_chains(cluster: &[IpNet], dsr: bool, tunnel_mtu: u32) -> Table {
         prerouting = dsr::dispatch_rules();
     }
     table.add_chain(REFUSE, refuse_chain());
+    let not_local = Rule::new().drop(RuleDrop::NoLocalBackend);
+    table.add_chain(NOT_LOCAL, Chain::new([not_local]));
     table.add_chain(LOOKUP, lookup_chain(cluster));
     table.add_chain(SOURCE_FILTER, source_filter_chain());
     table.add_chain("services_in", dnat_chain(Hook::Prerouting, prerouting));
@@ -132,7 +136,9 @@ fn no_backend_chain() -> Chain {
 /// Builds the chain that refuses a connection with a TCP reset or an ICMP error.
 fn refuse_chain() -> Chain {
     Chain::new([
-        Rule::new().is(L4Proto, Value::TCP).reject_with_tcp_reset(),
-        Rule::new().reject(),
+        Rule::new()
+            .is(L4Proto, Value::TCP)
+            .reject_with_tcp_reset(RuleDrop::NoBackend),
+        Rule::new().reject(RuleDrop::NoBackend),
     ])
 }

@@ -15,8 +15,8 @@ use viaduct_nftables::Field::{
     self, CtStatus, Daddr, Dport, Iifname, IpFamily, L4Proto, Mark, Saddr, TcpFlags,
 };
 use viaduct_nftables::{
-    Chain, Element, Expr, Family, Hook, Key, Name, RefCountedSet, Rule, Set, Table, Value, Verdict,
-    priority,
+    Chain, Element, Expr, Family, Hook, Key, Name, RefCountedSet, Rule, RuleDrop, Set, Table,
+    Value, Verdict, priority,
 };
 
 use super::counted_chains::RefCountedChains;
@@ -261,10 +261,14 @@ fn antispoof_chain(cluster: &[IpNet]) -> Chain {
             Rule::new().is_any_of(Saddr(family), prefixes_of(family, cluster)),
         ]
     });
-    Chain::new(spoofed.map(|rule| rule.counter().drop()).chain([
-        Rule::new().has_flag(CtStatus, Value::DNAT).accept(),
-        Rule::new().counter().drop(),
-    ]))
+    Chain::new(
+        spoofed
+            .map(|rule| rule.drop(RuleDrop::DsrUnexpected))
+            .chain([
+                Rule::new().has_flag(CtStatus, Value::DNAT).accept(),
+                Rule::new().drop(RuleDrop::DsrUnexpected),
+            ]),
+    )
 }
 
 /// Returns the rule that clamps the MSS in a backend's SYN-ACK to an external client.

@@ -28,10 +28,10 @@ use viaduct_nftables::{Element, Family, Key, RefCountedSet, Table, Verdict};
 pub use self::affinity::{client_hash, client_map_name};
 use self::backend_slots::{assign_slots, diff_lists};
 use self::counted_chains::RefCountedChains;
-use self::dispatch::REFUSE;
 pub use self::dispatch::{
     NO_BACKEND, SOURCE_FILTER, base_chains, dnat_matches, frontend_dnat_matches,
 };
+use self::dispatch::{NOT_LOCAL, REFUSE};
 use self::dsr::DsrRules;
 use self::lb_chains::LbChain;
 use self::sets::{ServiceSetKind, fill};
@@ -207,12 +207,13 @@ impl ServiceRules {
         if service.backends.is_empty() {
             let verdict = match service.no_backend {
                 NoBackendAction::Refused => Verdict::Goto(REFUSE.into()),
-                NoBackendAction::Dropped => Verdict::Drop,
+                NoBackendAction::Dropped => Verdict::Goto(NOT_LOCAL.into()),
             };
             elements.push((ServiceSetKind::NoBackends, key.with_verdict(&verdict)));
         }
         if matches!(&service.external, ExternalBackends::Only(backends) if backends.is_empty()) {
-            elements.push((ServiceSetKind::External, key.with_verdict(&Verdict::Drop)));
+            let verdict = Verdict::Goto(NOT_LOCAL.into());
+            elements.push((ServiceSetKind::External, key.with_verdict(&verdict)));
         }
         for (chain, backends) in LbChain::for_service(family, service, slots) {
             elements.extend(chain.elements(frontend, backends));

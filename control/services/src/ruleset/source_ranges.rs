@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_nftables::Field::{CtState, Saddr};
-use viaduct_nftables::{Chain, Element, Family, Name, Rule, Set, Table, Value, Verdict};
+use viaduct_nftables::{Chain, Element, Family, Name, Rule, RuleDrop, Set, Table, Value, Verdict};
 
 use super::sets::prefixes_of;
 
@@ -47,9 +47,11 @@ impl SourceFilter {
             name,
             set: set.with_elements(ranges.map(Element::new).collect()),
             chain: Chain::new([
-                Rule::new().has_flag(CtState, Value::INVALID).drop(),
+                Rule::new()
+                    .has_flag(CtState, Value::INVALID)
+                    .drop(RuleDrop::InvalidState),
                 allowed.return_to_caller(),
-                Rule::new().drop(),
+                Rule::new().drop(RuleDrop::SourceRange),
             ]),
             frontends: 0,
         }
