@@ -108,6 +108,8 @@ pub struct Config {
     pub policies: bool,
     /// `kubernetes.cilium_policies`: whether Cilium's network policies are enforced too.
     pub cilium_policies: bool,
+    /// `kubernetes.cilium_cluster_name`: the value of Cilium's cluster label on every pod.
+    pub cilium_cluster_name: String,
     /// The `[domains]` table: the settings of policy rules that allow domain names.
     pub domains: DomainsConfig,
     /// The overlay networks, at least one, with unique names and VNIs. The first is the default

@@ -249,6 +249,11 @@ pub(super) fn cilium_policies(
     enabled.is_some()
 }
 
+pub(super) fn cilium_cluster_name(raw: Option<&Spanned<Kubernetes>>) -> String {
+    let configured = raw.and_then(|raw| raw.get_ref().cilium_cluster_name.as_deref());
+    configured.unwrap_or("default").to_owned()
+}
+
 /// Returns whether `url` is `https://host` or `https://host:port`, without a path.
 fn is_server_url(url: &str) -> bool {
     let Some(host) = url.strip_prefix("https://") else {

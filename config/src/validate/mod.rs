@@ -145,6 +145,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         status_page: status_page::status_page(root.status_page.as_ref(), problems),
         policies,
         cilium_policies: kubernetes::cilium_policies(table, policies, problems),
+        cilium_cluster_name: kubernetes::cilium_cluster_name(table),
         domains: domains::domains(&root.domains, problems),
         networks: networks.into_iter().map(|it| it.network).collect(),
         pods,

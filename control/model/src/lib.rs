@@ -13,6 +13,7 @@
 
 mod admission;
 pub mod cilium;
+mod cilium_selectors;
 mod cilium_snat;
 mod cluster;
 mod cluster_network_policy;
@@ -71,8 +72,8 @@ pub use pod::{
 pub use pod_subset::PodSubset;
 pub use problem::{NotEnforced, ObjectRef, Problem};
 pub use selector::{
-    LabelList, Labels, NAMESPACE_NAME_LABEL, Operator, Requirement, SERVICE_ACCOUNT_KEY, Selector,
-    SelectorSpec,
+    CLUSTER_KEY, CLUSTER_LABEL, LabelList, Labels, NAMESPACE_NAME_LABEL, Operator, Requirement,
+    SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_LABEL, Selector, SelectorSpec,
 };
 pub use service::{
     DNS_SERVICE, GATEWAY_GENERATION_ANNOTATION, GATEWAY_NAME_ANNOTATION, LoadBalancerRequest,

@@ -32,6 +32,19 @@ pub struct NetworkPolicy {
     pub refusal: Option<String>,
 }
 
+impl NetworkPolicy {
+    /// Iterates over the `podSelector` of the policy, and those of its peers.
+    pub fn pod_selectors(&self) -> impl Iterator<Item = &Selector> {
+        let rules = self.ingress.iter().chain(&self.egress).flatten();
+        let peers = rules.flat_map(|it| it.peers.iter().flatten());
+        let selectors = peers.filter_map(|peer| match peer {
+            RulePeer::Pods { pods, .. } => Some(pods),
+            _ => None,
+        });
+        selectors.chain([&self.pods])
+    }
+}
+
 /// The peers and ports that a policy rule matches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRule {

@@ -8,7 +8,9 @@ use viaduct_ir::Protocol;
 
 use crate::intern;
 use crate::named_port::NamedPort;
-use crate::selector::{Labels, SERVICE_ACCOUNT_KEY, Selector};
+use crate::selector::{
+    CLUSTER_KEY, CLUSTER_LABEL, Labels, SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_LABEL, Selector,
+};
 
 /// The Pod annotation that turns socket load balancing on (`"true"`) or off (`"false"`).
 pub const SOCKET_LB_ANNOTATION: &str = "viaduct/socket-lb";
@@ -109,11 +111,24 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl Pod {
     /// Returns whether the pod's labels and its ServiceAccount match `selector`.
     pub fn matches(&self, selector: &Selector) -> bool {
-        let label = |key: &str| match key {
-            SERVICE_ACCOUNT_KEY => Some(self.service_account.as_deref().unwrap_or("default")),
+        self.matches_in(None, selector, false)
+    }
+
+    /// Like [`matches`](Self::matches). With a `cluster_name`, the labels that Cilium derives replace
+    /// the pod's own. An unknown operator evaluates to `unknown_matches`.
+    pub fn matches_in(
+        &self,
+        cluster_name: Option<&str>,
+        selector: &Selector,
+        unknown_matches: bool,
+    ) -> bool {
+        let account = self.service_account.as_deref().unwrap_or("default");
+        let label = |key: &str| match (key, cluster_name) {
+            (SERVICE_ACCOUNT_KEY, _) | (SERVICE_ACCOUNT_LABEL, Some(_)) => Some(account),
+            (CLUSTER_KEY, _) | (CLUSTER_LABEL, Some(_)) => cluster_name,
             _ => self.labels.get(key).map(String::as_str),
         };
-        selector.selects_by(label, false)
+        selector.selects_by(label, unknown_matches)
     }
 
     /// Returns whether the pod runs on `node`. A pod without a node name matches every node.

@@ -9,6 +9,12 @@ use serde::{Deserialize, Serialize};
 pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// The key by which a pod selector tests the ServiceAccount. No label can have it.
 pub const SERVICE_ACCOUNT_KEY: &str = "spec:serviceAccountName";
+/// The key by which a pod selector tests the cluster's name. No label can have it.
+pub const CLUSTER_KEY: &str = "spec:clusterName";
+/// The label that Cilium derives from a pod's ServiceAccount.
+pub const SERVICE_ACCOUNT_LABEL: &str = "io.cilium.k8s.policy.serviceaccount";
+/// The label that Cilium derives from the cluster's name.
+pub const CLUSTER_LABEL: &str = "io.cilium.k8s.policy.cluster";
 
 /// Labels that are seldom read, in less memory than [`Labels`].
 pub type LabelList = Box<[(Arc<str>, Arc<str>)]>;

@@ -46,7 +46,9 @@ impl DnsPods {
         std::mem::replace(&mut self.identities, all) != self.identities
     }
 
-    pub(crate) fn any_matches(&self, selector: &Selector) -> bool {
-        self.identities.iter().any(|it| it.matches(selector))
+    pub(crate) fn any_matches(&self, cluster_name: Option<&str>, selector: &Selector) -> bool {
+        self.identities
+            .iter()
+            .any(|it| it.matches_in(cluster_name, selector, false))
     }
 }

@@ -1,14 +1,17 @@
-//! Warnings about network policies that this node would not enforce, and about manifest files.
+//! Warnings about network policies that this node would not enforce, about manifest files, and
+//! about NodePorts that cannot open.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use viaduct_config::{Config, KubernetesConfig};
 use viaduct_kubernetes::{
-    ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WatchOptions, is_warning_effect,
+    ApiServerConfig, ClusterState, DesiredStatus, ManifestDirectory, ObjectSource, WatchOptions,
     list_policies, policy_warnings, watch,
 };
-use viaduct_model::{Cluster, NotEnforced};
+use viaduct_model::{Cluster, NotEnforced, Problem};
 
 use super::{datapath_annotation, memif_annotation};
 use crate::process::runtime;
@@ -54,23 +57,74 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
     Ok(policy_warnings(&problems))
 }
 
-/// Returns a warning for each NetworkPolicy and Service in the manifest files that exceeds a size
-/// limit, and for each skipped file, quoted `targetPort` and ignored Pod annotation.
+/// Returns the problems that follow from the objects alone. `status` and `check` share this list.
+pub(crate) fn cluster_problems(config: &Config, state: &ClusterState) -> Vec<Problem> {
+    let mut all = state.object_problems.to_vec();
+    all.extend(state.cluster.policy_problems(config.policies));
+    all.extend(state.cluster.snat_problems());
+    if config.cilium_policies {
+        let name = &config.cilium_cluster_name;
+        all.extend(state.cluster.cilium_selector_problems(name));
+    }
+    if config.watches_services() {
+        all.extend(state.cluster.refused_services());
+    }
+    all
+}
+
+/// Returns a warning and its fix if this node has no address for some Services' NodePorts. `extra`
+/// holds the addresses that `node_port_addresses` selects.
+pub(crate) fn closed_node_ports(
+    config: &Config,
+    state: &ClusterState,
+    extra: impl Iterator<Item = IpAddr>,
+) -> Option<(String, String)> {
+    if !config.services || !state.synced {
+        return None;
+    }
+    let name = &config.node.name;
+    let node = state.cluster.nodes.get(name);
+    let primary = node.into_iter().flat_map(|it| it.ips().primary).copied();
+    let families: BTreeSet<_> = primary.chain(extra).map(|it| it.is_ipv4()).collect();
+    let mut closed = state.cluster.services.iter().filter(|(_, service)| {
+        let ips = &service.addresses;
+        let serves = |v4: &bool| ips.is_empty() || ips.iter().any(|it| it.is_ipv4() == *v4);
+        !service.other_proxy
+            && !families.iter().any(serves)
+            && service.ports.iter().any(|it| it.node_port.is_some())
+    });
+    let (first, _) = closed.next()?;
+    let more = match closed.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let cause = match node {
+        Some(_) => format!("the Node {name} has no address in the Service's IP family"),
+        None => format!("there is no Node object {name}"),
+    };
+    let text = format!("the NodePorts of the Service {first}{more} are closed: {cause}");
+    let fix = "select a host address with `node_port_addresses` in [kubernetes], or list it as an \
+               InternalIP in the Node object";
+    Some((text, fix.to_owned()))
+}
+
+/// Returns the warnings of an agent that starts on the manifests directory without a cache.
+/// `node_port_addresses` holds the addresses that the key of that name selects.
 ///
 /// # Errors
 /// When a thread cannot be started.
-pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> {
+pub(crate) fn manifest_warnings(
+    config: &Config,
+    node_port_addresses: &[IpAddr],
+) -> anyhow::Result<Vec<String>> {
     let Some(KubernetesConfig::Manifests(directory)) = &config.kubernetes else {
         return Ok(Vec::new());
     };
     let state = read(config, directory)?;
     let cluster = &state.cluster;
-    let ignored = (state.object_problems.iter())
-        .filter(|it| is_warning_effect(&it.effect) && it.effect != NotEnforced::EFFECT);
-    let policies = cluster.refused_policies().filter(|_| config.policies);
-    let services = cluster
-        .refused_services()
-        .filter(|_| config.watches_services());
+    let mut problems = cluster_problems(config, &state);
+    // `unenforced_policies` summarizes these.
+    problems.retain(|it| config.policies || it.effect != NotEnforced::EFFECT);
     let pods = (cluster.pods.iter())
         .filter(|(_, pod)| datapath_annotation::is_annotated(config, pod))
         .filter_map(|(name, pod)| datapath_annotation::problem(config, name, pod, None));
@@ -78,10 +132,13 @@ pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> 
         let refusal = memif_annotation::check(config, name, pod)?.err()?;
         Some(refusal.of_pod(name, Some(&**pod)))
     }));
-    let problems = policies.chain(services).chain(pods).chain(ignored.cloned());
-    Ok(problems
-        .map(|it| format!("{it}. To fix it: {}", it.fix))
-        .collect())
+    let problems = problems.into_iter().chain(pods);
+    let node_ports = closed_node_ports(config, &state, node_port_addresses.iter().copied());
+    let problems = problems
+        .map(|it| (it.to_string(), it.fix))
+        .chain(node_ports);
+    let problems = problems.map(|(text, fix)| format!("{text}. To fix it: {fix}"));
+    Ok(state.problems.iter().cloned().chain(problems).collect())
 }
 
 /// Reads the Kubernetes objects from a directory of manifest files. No cache is used, so nothing is
@@ -89,9 +146,13 @@ pub(crate) fn manifest_warnings(config: &Config) -> anyhow::Result<Vec<String>> 
 fn read(config: &Config, directory: &Path) -> anyhow::Result<ClusterState> {
     let options = WatchOptions {
         node: config.node.name.clone(),
-        source: ObjectSource::Manifests(directory.to_owned().into()),
+        source: ObjectSource::Manifests(ManifestDirectory {
+            path: directory.to_owned(),
+            service_prefixes: config.service_prefixes.clone(),
+            cache: None,
+        }),
         services: config.watches_services(),
-        policies: false,
+        policies: config.policies,
         cilium_policies: config.cilium_policies,
         web: None,
         counters: Arc::default(),

@@ -3,7 +3,9 @@
 use viaduct_api::finding::Verdict;
 use viaduct_config::Config;
 use viaduct_model::cilium::{CiliumPolicy, CiliumRule, CiliumRules, ObjectMatch, Reference};
-use viaduct_model::{Cluster, INGRESS_SERVICE, NotEnforced};
+use viaduct_model::{
+    CLUSTER_LABEL, Cluster, INGRESS_SERVICE, NotEnforced, Requirement, SERVICE_ACCOUNT_LABEL,
+};
 
 use super::verdicts::{Verdicts, finding};
 
@@ -28,10 +30,20 @@ const SNAT: [&str; 4] = [
 
 /// Adds the findings about Cilium's policies, besides the problems that the agent reports.
 pub(super) fn check(verdicts: &mut Verdicts, cluster: &Cluster, config: &Config) {
+    let mut selectors = cluster.policies.values().flat_map(|it| it.pod_selectors());
+    let is_derived = |it: &Requirement| [CLUSTER_LABEL, SERVICE_ACCOUNT_LABEL].contains(&&*it.key);
+    if selectors.any(|it| it.0.iter().any(is_derived)) {
+        verdicts.values["policies"]["cilium"] = true.into();
+        verdicts
+            .note("Cilium's labels in a NetworkPolicy need the chart value policies.cilium=true");
+    }
     if cluster.cilium.policies().next().is_some() {
         verdicts.values["policies"]["cilium"] = true.into();
         verdicts
             .note("Cilium's policies need the chart value policies.cilium=true, and their CRDs");
+    }
+    for problem in cluster.cilium_selector_problems(&config.cilium_cluster_name) {
+        verdicts.add_problem(Verdict::Differs, &problem);
     }
     for (name, policy) in cluster.cilium.policies() {
         let object = policy.reference(name).to_string();

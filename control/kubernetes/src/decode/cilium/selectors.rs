@@ -5,14 +5,15 @@
 //! terms also matches nodes and `world`, if it has such a key or tests the namespace.
 
 use viaduct_model::cilium::Mistake;
-use viaduct_model::{NAMESPACE_NAME_LABEL, Operator, Requirement, SERVICE_ACCOUNT_KEY, Selector};
+use viaduct_model::{
+    CLUSTER_KEY, CLUSTER_LABEL, NAMESPACE_NAME_LABEL, Operator, Requirement, SERVICE_ACCOUNT_KEY,
+    SERVICE_ACCOUNT_LABEL, Selector,
+};
 
 use super::field::{Field, Parsed};
 
 const NAMESPACE: &str = "io.kubernetes.pod.namespace";
 const NAMESPACE_LABELS: &str = "io.cilium.k8s.namespace.labels.";
-const SERVICE_ACCOUNT: &str = "io.cilium.k8s.policy.serviceaccount";
-const CLUSTER: &str = "io.cilium.k8s.policy.cluster";
 
 /// A selector of endpoints, split by what it tests.
 #[derive(Default)]
@@ -31,8 +32,9 @@ pub(super) struct EndpointSelector {
 
 impl EndpointSelector {
     /// Reads a selector. In the subject of a namespaced policy, Cilium `replaces_namespace` if the
-    /// key has the source `k8s`.
-    pub(super) fn read(field: &Field<'_>, replaces_namespace: bool) -> Parsed<Self> {
+    /// key has the source `k8s`. Only a selector that `allows` peers can name a cluster, because any
+    /// other would fail open on a node that has not been given the name.
+    pub(super) fn read(field: &Field<'_>, replaces_namespace: bool, allows: bool) -> Parsed<Self> {
         let mut it = Self::default();
         for Requirement { key, operator } in requirements(field)? {
             let requires = |value: &str| match &operator {
@@ -52,10 +54,14 @@ impl EndpointSelector {
                 ("k8s", NAMESPACE)
                     if replaces_namespace && field.value["matchLabels"].get(&key).is_some() => {}
                 ("any" | "k8s", NAMESPACE) => it.namespaces.0.push(on(NAMESPACE_NAME_LABEL)),
-                ("any" | "k8s", SERVICE_ACCOUNT) => it.pods.0.push(on(SERVICE_ACCOUNT_KEY)),
-                ("any" | "k8s", CLUSTER) if requires("default") => {}
-                (_, CLUSTER) => {
-                    it.untested = Some(field.unsupported("Viaduct knows no cluster names"));
+                ("any" | "k8s", SERVICE_ACCOUNT_LABEL) => it.pods.0.push(on(SERVICE_ACCOUNT_KEY)),
+                ("any" | "k8s", CLUSTER_LABEL) if requires("default") => {}
+                ("any" | "k8s", CLUSTER_LABEL) if allows && matches!(operator, Operator::In(_)) => {
+                    it.pods.0.push(on(CLUSTER_KEY));
+                }
+                (_, CLUSTER_LABEL) => {
+                    it.untested =
+                        Some(field.unsupported("only allowed peers can require cluster names"));
                 }
                 ("any" | "k8s", key) => match key.strip_prefix(NAMESPACE_LABELS) {
                     Some(key) => it.namespaces.0.push(on(key)),
