@@ -134,6 +134,14 @@ fn check_grant(mut cluster: Topology<3, 2>) {
     assert_dropped(&granted, &own(near));
     assert_dropped(&granted, &to_host);
     assert_dropped(&not_granted, &own(far));
+    host.notrack(&[
+        "ip saddr 10.244.1.3",
+        "ip6 saddr fd00:10:244:1::3",
+        "ip daddr 10.244.1.3",
+        "ip6 daddr fd00:10:244:1::3",
+    ]);
+    await_exchange(&own(near), &granted, [&near.v4(), &near.v6()]);
+    assert_dropped(&granted, &own(near));
 
     agent.start();
     agent.reload(|it| it.replace("pods = ['", "pods = ['no-"));

@@ -2,6 +2,7 @@
 
 mod address_reuse;
 mod cilium;
+mod cilium_labels;
 mod conntrack_helpers;
 mod enforcement;
 mod ipvs_and_flowtables;
@@ -15,3 +16,4 @@ mod policy_races;
 mod policy_tiers;
 mod policy_transactions;
 mod unenforced_policies;
+mod untracked;

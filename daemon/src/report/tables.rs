@@ -10,6 +10,7 @@ use viaduct_agent::AgentStatus;
 use viaduct_dns::CacheStats;
 use viaduct_netlink::heaviest_conntrack_client;
 use viaduct_nftables::query::dynamic_sets;
+use viaduct_policy::ruleset::UNTRACKED_FLOWS;
 use viaduct_router::MapGauge;
 
 use super::{ConntrackUsage, NodeProblem, ReportView};
@@ -64,17 +65,26 @@ impl TableSample {
         });
         let mut tables: Vec<_> = caches.await.unwrap_or_default();
         // The other sets hold flags, or cannot fill up before these.
-        let is_table = |name: &str| name.starts_with("sticky") || name == "quota_samples";
+        let is_table = |name: &str| {
+            name.starts_with("sticky")
+                || name.starts_with(UNTRACKED_FLOWS)
+                || name == "quota_samples"
+        };
         let sets = dynamic_sets(is_table).await.unwrap_or_default();
         tables.extend(sets.into_iter().map(|set| {
             let usage = TableUsage::new(format!("nft/{}", set.name), set.entries, set.capacity);
+            let title = format!("nftables set {}", set.name);
+            if set.name.starts_with(UNTRACKED_FLOWS) {
+                let effect = "policies evaluate the replies of further NOTRACK flows as requests";
+                return usage.refusing(title, effect, "narrow the host's NOTRACK rules");
+            }
             // The conntrack quota reports its own problem.
             if !set.name.starts_with("sticky") {
                 return usage;
             }
             let effect = "further clients get no session affinity";
             let fix = "lower `timeoutSeconds` in the Services' `sessionAffinityConfig`";
-            usage.refusing(format!("nftables set {}", set.name), effect, fix)
+            usage.refusing(title, effect, fix)
         }));
         let is_full = ConntrackUsage::read().is_some_and(ConntrackUsage::is_full);
         let conntrack_client = if is_full || enforces_quota(agent) {

@@ -10,23 +10,22 @@
 use ipnet::IpNet;
 use viaduct_fib::KNOWN_BIT;
 use viaduct_nftables::Field::{Daddr, DaddrType, Icmpv6Type, Saddr};
-use viaduct_nftables::{Chain, Family, Field, Hook, Rule, Table, Value, priority};
+use viaduct_nftables::{Chain, Family, Field, Hook, Rule, RuleDrop, Table, Value, priority};
 
 use super::connection_state::{
-    self, CHECK_STATE, clear_reversal, is_ambiguous, is_new, is_not_syn, is_syn,
+    self, CHECK_STATE, clear_reversal, has_no_entry, is_ambiguous, is_new, is_not_syn, is_syn,
 };
 use super::in_transit::{
     self, IN_TRANSIT, allow_expected, allow_icmp_errors, allow_pod_to_itself, is_reply,
 };
-use super::names::{SELECTED, for_family};
+use super::names::{AUDIT, SELECTED, for_family};
 use super::variant::{ChainVariant, PeerRole};
-use super::{interlock, offload};
+use super::{interlock, offload, untracked};
 
 /// The name of the nftables chain that evaluates policies, before routing, for a packet sent by an
 /// isolated pod. The chain returns to its caller if the packet is allowed.
 pub const FROM_POD: &str = "policies_from_pod";
 
-pub(super) const AUDIT: &str = "policies_audited";
 pub(super) const TO_HOST: &str = "policies_to_host";
 const FORWARDED: &str = "policies_forwarded";
 const TO_POD: &str = "policies_to_pod";
@@ -39,7 +38,8 @@ const AFTER_IPVS: i32 = priority::SRCNAT + 1;
 pub(super) fn base_chains(cluster: &[IpNet]) -> Table {
     let mut table = Table::default();
     connection_state::fill(&mut table, cluster);
-    in_transit::fill(&mut table);
+    in_transit::fill(&mut table, cluster);
+    untracked::fill(&mut table);
     for (name, chain) in [
         (AUDIT, audit()),
         (TO_HOST, to_host()),
@@ -79,6 +79,7 @@ fn to_host() -> Chain {
             .is_any_of(Icmpv6Type, discovery)
             .return_to_caller(),
         allow_icmp_errors(),
+        has_no_entry().goto(untracked::TO_HOST),
         Rule::new().jump(CHECK_STATE),
         is_reply().return_to_caller(),
         // There is no second evaluation here, so a denial must be final.
@@ -132,7 +133,7 @@ pub(super) fn forward_hook(selects_pods: bool) -> Chain {
 fn input_hook() -> Chain {
     let rules = goto_if_selected(Saddr, DELIVERED).into_iter();
     // Another table's SNAT has hidden the pod's address.
-    let unevaluated = interlock::is_deferred().drop();
+    let unevaluated = interlock::is_deferred().drop(RuleDrop::HiddenSource);
     Chain::filter(Hook::Input, AFTER_IPVS, rules.chain([unevaluated]))
 }
 

@@ -11,16 +11,17 @@ use viaduct_nftables::Field::{
     CtDport, CtMark, CtSport, CtState, CtStatus, Daddr, DaddrType, Dport, L4Proto, Saddr, Sport,
     TcpFlags,
 };
-use viaduct_nftables::{Chain, Direction, Expr, Family, Field, Rule, Table, Value};
+use viaduct_nftables::{Chain, Direction, Expr, Family, Field, Rule, RuleDrop, Table, Value};
 
 use super::names::{ISOLATED, for_family};
 use super::offload::passed_tc;
 
-/// The chain that infers the client if necessary, and drops the packet if that is impossible.
+/// The chain that infers a tracked packet's client if necessary, and drops the packet if it cannot.
 pub(super) const CHECK_STATE: &str = "policies_known";
 /// The name of the chain that must see the received packets that conntrack finds invalid.
 pub const UNTRACK_INVALID: &str = "policies_invalid";
-const UNTRACKED: &str = "policies_unknown";
+/// The chain that must see a packet without a conntrack entry before policies do.
+pub(super) const CHECK_STATELESS: &str = "policies_unknown";
 const MIDSTREAM: &str = "policies_middle";
 const EXTERNAL_MIDSTREAM: &str = "policies_outside";
 const INFER_CLIENT: &str = "policies_begun";
@@ -36,7 +37,7 @@ const BOTH_BITS: u32 = REVERSED_BIT | AMBIGUOUS_BIT;
 /// Adds the chains to `table`. `cluster` holds the cluster's pod CIDRs.
 pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
     for (name, chain) in [
-        (UNTRACKED, untracked(cluster)),
+        (CHECK_STATELESS, check_stateless(cluster)),
         (EXTERNAL_MIDSTREAM, external_midstream()),
         (INFER_CLIENT, infer_client()),
         (MIDSTREAM, midstream(cluster)),
@@ -49,9 +50,19 @@ pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
 
 /// Returns the chain that drops an isolated pod's packets that have no conntrack entry, unless they
 /// can be evaluated without one.
-fn untracked(cluster: &[IpNet]) -> Chain {
-    let evaluated = stateless_segments(cluster).map(Rule::return_to_caller);
-    Chain::new(evaluated.chain(either_end_is_isolated().map(|rule| rule.counter().drop())))
+fn check_stateless(cluster: &[IpNet]) -> Chain {
+    let exempt = [Value::TCP, Value::UDP].map(|it| {
+        Rule::new()
+            .has_flag(CtState, Value::UNTRACKED)
+            .is(L4Proto, it)
+    });
+    let evaluated = exempt
+        .into_iter()
+        .chain(stateless_segments(cluster))
+        .map(Rule::return_to_caller);
+    Chain::new(
+        evaluated.chain(either_end_is_isolated().map(|rule| rule.drop(RuleDrop::InvalidState))),
+    )
 }
 
 /// Returns the chain that keeps other firewalls, such as kube-proxy's, from dropping the
@@ -71,11 +82,10 @@ fn untrack_invalid(cluster: &[IpNet]) -> Chain {
 /// its own as a reply. The client's SYN is invalid if its ports match a stale, reversed entry.
 fn stateless_segments(cluster: &[IpNet]) -> impl Iterator<Item = Rule> {
     between_pods(cluster).flat_map(|pods| {
-        let reply = ports_show_client(Dport, Sport).has_flag(TcpFlags, Value::RST | Value::ACK);
         [
             passed_tc(true).then(&is_tcp()),
             ports_show_client(Sport, Dport),
-            reply,
+            ports_show_reply(),
         ]
         .map(|segment| segment.then(&pods))
     })
@@ -85,7 +95,7 @@ fn stateless_segments(cluster: &[IpNet]) -> impl Iterator<Item = Rule> {
 /// pod. Such connections are always tracked, so a segment without a conntrack entry is refused.
 fn external_midstream() -> Chain {
     let rules = either_end_is_isolated().map(|rule| is_tcp().then(&rule));
-    Chain::new(rules.map(|rule| rule.counter().reject_with_tcp_reset()))
+    Chain::new(rules.map(|rule| rule.reject_with_tcp_reset(RuleDrop::InvalidState)))
 }
 
 /// Returns the chain that infers which pod opened a connection that conntrack picked up mid-stream.
@@ -122,7 +132,6 @@ fn midstream(cluster: &[IpNet]) -> Chain {
 /// earlier packets are unrelated to the new connection.
 fn check_state() -> Chain {
     Chain::new([
-        has_no_entry().goto(UNTRACKED),
         is_syn()
             .is_not(CtMark.masked(BOTH_BITS), 0_u32)
             .then(&clear_reversal()),
@@ -154,10 +163,15 @@ pub(super) fn between_pods(cluster: &[IpNet]) -> impl Iterator<Item = Rule> {
 }
 
 /// Matches a TCP segment in which the field `client` has a client port, and `server` does not.
-fn ports_show_client(client: Field, server: Field) -> Rule {
+pub(super) fn ports_show_client(client: Field, server: Field) -> Rule {
     is_tcp()
         .is_at_least(client, FIRST_CLIENT_PORT)
         .is_below(server, FIRST_CLIENT_PORT)
+}
+
+/// Matches a TCP segment that its ports and flags show to be a server's.
+pub(super) fn ports_show_reply() -> Rule {
+    ports_show_client(Dport, Sport).has_flag(TcpFlags, Value::RST | Value::ACK)
 }
 
 pub(super) fn has_no_entry() -> Rule {
@@ -203,6 +217,6 @@ fn is_tcp() -> Rule {
 }
 
 /// Returns the TCP flags that equal `SYN` only in the first segment of a connection.
-fn handshake_flags() -> Expr {
+pub(super) fn handshake_flags() -> Expr {
     TcpFlags.masked(Value::FIN | Value::SYN | Value::RST | Value::ACK)
 }

@@ -1,16 +1,19 @@
 //! The nftables chains that evaluate a packet that is not addressed to this host, either as its
 //! connection's request or as its reply.
 
-use viaduct_fib::{CONNTRACK_MARK, FIRST_CLIENT_PORT, KNOWN_BIT, RELATED_MARK, REPLY_BIT};
+use ipnet::IpNet;
+use viaduct_fib::{CONNTRACK_MARK, KNOWN_BIT, RELATED_MARK, REPLY_BIT};
 use viaduct_nftables::Direction::{Original, Reply};
-use viaduct_nftables::Field::{
-    CtDirection, CtDport, CtSaddr, CtState, CtStatus, L4Proto, Mark, Sport,
-};
+use viaduct_nftables::Field::{CtDirection, CtDport, CtSaddr, CtState, CtStatus, L4Proto, Mark};
 use viaduct_nftables::{Chain, Family, Rule, Table, Value};
 
-use super::connection_state::{CHECK_STATE, has_no_entry, is_ambiguous, is_reversed, is_syn};
+use super::connection_state::{
+    CHECK_STATE, CHECK_STATELESS, between_pods, has_no_entry, is_ambiguous, is_reversed, is_syn,
+    ports_show_reply,
+};
 use super::names::{SELF_PAIRS, for_family};
 use super::offload::{has_flow_mark, mark_direction, passed_tc};
+use super::untracked;
 use super::variant::ChainVariant;
 
 /// The chain that returns to its caller if the packet is allowed.
@@ -19,15 +22,23 @@ const FROM_CLIENT: &str = "policies_from_client";
 const FROM_SERVER: &str = "policies_from_server";
 const EXPECTED: &str = "policies_expected";
 const KNOWN: &str = "policies_known_flow";
+const STATELESS: &str = "policies_stateless";
+const STATELESS_REPLY: &str = "policies_stateless_reply";
 const TRY_REVERSED: &str = "policies_try_reversed";
 
-/// Adds the chains to `table`.
-pub(super) fn fill(table: &mut Table) {
+/// Adds the chains to `table`. `cluster` holds the cluster's pod CIDRs.
+pub(super) fn fill(table: &mut Table, cluster: &[IpNet]) {
+    let reply = [
+        Rule::new().jump(FROM_SERVER),
+        Rule::new().goto(untracked::REFRESH_REPLY),
+    ];
     for (name, chain) in [
         (FROM_CLIENT, enforce(ChainVariant::Request)),
         (FROM_SERVER, enforce(ChainVariant::Reply)),
         (EXPECTED, expected()),
         (KNOWN, known_flow()),
+        (STATELESS, stateless(cluster)),
+        (STATELESS_REPLY, Chain::new(reply)),
         (TRY_REVERSED, try_reversed()),
         (IN_TRANSIT, in_transit()),
     ] {
@@ -52,6 +63,19 @@ fn known_flow() -> Chain {
     ])
 }
 
+/// Returns the chain for the packets that neither conntrack nor the flow table knows.
+fn stateless(cluster: &[IpNet]) -> Chain {
+    let mut rules = vec![Rule::new().jump(CHECK_STATELESS)];
+    rules.extend(untracked::replies().map(|it| it.goto(STATELESS_REPLY)));
+    let guessed = passed_tc(false).then(&ports_show_reply());
+    rules.extend(between_pods(cluster).map(|it| it.then(&guessed).goto(FROM_SERVER)));
+    rules.extend([
+        Rule::new().jump(FROM_CLIENT),
+        Rule::new().goto(untracked::ALLOWED),
+    ]);
+    Chain::new(rules)
+}
+
 /// Returns the chain that tests whether policies allow an ambiguous connection in reverse. It drops
 /// nothing: a denial only clears the connection's reversal ([`ChainVariant::deny`]).
 fn try_reversed() -> Chain {
@@ -71,6 +95,7 @@ fn in_transit() -> Chain {
     let mut rules = vec![
         has_flow_mark(KNOWN_BIT).goto(KNOWN),
         allow_icmp_errors(),
+        has_no_entry().goto(STATELESS),
         Rule::new().jump(CHECK_STATE),
     ];
     rules.extend(allow_expected());
@@ -82,10 +107,6 @@ fn in_transit() -> Chain {
         is_reversed().then(&is_reply()).goto(FROM_CLIENT),
         is_reversed().goto(FROM_SERVER),
         is_reply().goto(FROM_SERVER),
-        has_no_entry()
-            .then(&passed_tc(false))
-            .is_below(Sport, FIRST_CLIENT_PORT)
-            .goto(FROM_SERVER),
         Rule::new().goto(FROM_CLIENT),
     ]);
     Chain::new(rules)

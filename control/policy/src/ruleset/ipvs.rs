@@ -12,11 +12,12 @@ use viaduct_nftables::Field::{CtDirection, CtState, Daddr, DaddrType, L4Proto, P
 use viaduct_nftables::Field::{Saddr, SaddrType, TcpFlags};
 use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 
-use super::base_chains::{AUDIT, FROM_POD, goto_if_selected};
+use super::base_chains::{FROM_POD, goto_if_selected};
 use super::connection_state::is_new;
 use super::in_transit::IN_TRANSIT;
 use super::interlock::{self, PROTOCOLS, UNEVALUATED_PRIORITY, is_deferred};
-use super::names::{ISOLATED, for_family};
+use super::names::{AUDIT, ISOLATED, for_family};
+use super::untracked::{FROM_HOST, is_untracked};
 
 /// The name of the chain that replaces [`FROM_POD`] on a node where IPVS may implement Services.
 pub const FROM_POD_BEFORE_IPVS: &str = "policies_before_ipvs";
@@ -60,16 +61,22 @@ fn output_hook() -> Chain {
 /// Returns the chain that tells the packets of IPVS from the host's own. The latter are not
 /// released, so the interlock drops a received packet that only resembles them.
 fn sent() -> Chain {
+    let unrelated = Value::INVALID | Value::ESTABLISHED | Value::NEW | Value::UNTRACKED;
     Chain::new([
+        is_untracked().is(SaddrType, Value::LOCAL).goto(FROM_HOST),
         Rule::new().is(SaddrType, Value::LOCAL).accept(),
         // A `reject` rule sends its reset from the peer's address.
         Rule::new()
             .has_flag(TcpFlags, Value::RST)
             .has_flag(CtState, Value::INVALID | Value::RELATED | Value::UNTRACKED)
             .accept(),
-        Rule::new().is_any_of(L4Proto, PROTOCOLS).goto(BALANCED),
         // IPVS also forwards the ICMP errors of its connections.
-        Rule::new().has_flag(CtState, Value::RELATED).goto(BALANCED),
+        Rule::new()
+            .is_none_of(L4Proto, PROTOCOLS)
+            .has_flag(CtState, unrelated)
+            .accept(),
+        // At each commit, the kernel validates all policy chains once per path to them.
+        Rule::new().goto(BALANCED),
     ])
 }
 

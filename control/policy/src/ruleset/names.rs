@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use viaduct_nftables::Family;
 
+/// The chain that evaluates audit-only policies.
+pub(super) const AUDIT: &str = "policies_audited";
 /// The set of the pod IPs that an enforced or an audit-only policy selects.
 pub(super) const SELECTED: &str = "policed";
 /// The set that pairs each IP of [`SELECTED`] with itself. It matches a pod's connections to
