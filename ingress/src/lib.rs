@@ -305,7 +305,10 @@ impl IngressProxy {
     fn reload(&self, cluster: &Cluster) {
         let mut compiler = self.compiler.lock().unwrap_or_else(PoisonError::into_inner);
         let options = &self.shared.options;
-        let output = compiler.compile_and_publish(cluster, options, |it| self.publish(it));
+        let output = compiler.compile_and_publish(cluster, options, |it| {
+            it.warnings.extend(compile::orphans(cluster));
+            self.publish(it);
+        });
         self.pending_writes.send_replace(GatewayUpdates {
             objects: Arc::new(output.pending_writes),
             writer_rank: output.writer_rank,

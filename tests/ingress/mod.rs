@@ -14,6 +14,7 @@ mod ingress_protections;
 mod nginx_defaults;
 mod nginx_features;
 mod nginx_tls;
+mod orphans;
 mod proxy_protocol;
 mod restart;
 mod slow_clients;

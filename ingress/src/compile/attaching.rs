@@ -84,6 +84,27 @@ impl Route<'_> {
         )
     }
 
+    /// Reports the first parent that does not exist. Another controller's route may have parents
+    /// outside the watched namespaces.
+    pub(super) fn missing_parent(&self, cluster: &Cluster) -> Option<Problem> {
+        if !self.status.parents.iter().all(is_ours) {
+            return None;
+        }
+        let all = &cluster.web.gateways;
+        let mut parents = self.parents.iter().filter_map(|it| self.parent(it));
+        let (owner, name) = parents.find(|(owner, name)| match owner {
+            ListenerOwner::Gateway => !all.gateways.contains_key(name),
+            ListenerOwner::ListenerSet => !all.sets.contains_key(name),
+        })?;
+        Some(Problem::new(
+            gateway_object(self.kind.name(), self.name, self.uid),
+            "spec.parentRefs",
+            format!("there is no {} {:?}", owner.name(), name.to_string()),
+            "the route is not served there",
+            "correct the reference, or create the parent in a namespace that the proxy watches",
+        ))
+    }
+
     /// Resolves a route's parent reference. Returns `None` unless the reference names a Gateway or
     /// a `ListenerSet`.
     fn parent(&self, parent: &ParentReference) -> Option<(ListenerOwner, ObjectName)> {

@@ -8,6 +8,7 @@ mod frontend_tls;
 mod gateways;
 mod ingresses;
 mod listeners;
+mod orphans;
 mod policies;
 mod ports;
 mod references;
@@ -28,6 +29,7 @@ use viaduct_model::{
 use self::certificates::CertificateCache;
 use self::ingresses::RateLimitStates;
 pub(crate) use self::ingresses::is_ours;
+pub(crate) use self::orphans::orphans;
 use self::policies::{BackendTlsCache, BackendTlsPolicies};
 pub use viaduct_model::GATEWAY_CONTROLLER;
 
