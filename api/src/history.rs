@@ -101,6 +101,9 @@ pub struct HistoryRecord<Pod = usize> {
     /// The causes of a denial. For answered connections, they are policies in audit mode.
     #[serde(default, skip_serializing_if = "is_default")]
     pub denials: BTreeSet<Denial>,
+    /// The causes for which policies in audit mode would deny unanswered datagrams.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub one_way_audit: BTreeSet<Denial>,
     /// The policies that decided the verdict.
     #[serde(default, skip_serializing_if = "is_default")]
     pub policies: Vec<String>,
@@ -147,6 +150,7 @@ impl<Pod> HistoryRecord<Pod> {
             port: self.port,
             answered: self.answered,
             denials: self.denials,
+            one_way_audit: self.one_way_audit,
             policies: self.policies,
             domains: self.domains,
             counters: self.counters,

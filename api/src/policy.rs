@@ -25,6 +25,13 @@ pub struct PolicyWhy {
     /// The verdicts at the client and at the server, in that order. An end that is not a pod has no
     /// entry.
     pub ends: Vec<EndVerdict>,
+    /// The NodePort, hostPort or load-balancer IP that the destination is. Policies apply to its
+    /// backend, which the verdicts do not cover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub frontend: Option<String>,
+    /// Whether the destination could be a Service, because the agent knows none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_service: bool,
 }
 
 /// The client or the server of an evaluated connection.
@@ -159,8 +166,7 @@ pub struct PolicyCheck {
     /// The clients whose allowed domain names would change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<DomainDifference>,
-    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit, and one
-    /// if the agent knows no Services whose ports it could check.
+    /// The mistakes in the policies, and the assumptions and gaps of this result.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -237,8 +243,7 @@ pub struct TrafficCheck {
     pub denied: Vec<RecordedConnection>,
     /// The connections that would be newly allowed.
     pub allowed: Vec<RecordedConnection>,
-    /// A warning for each NetworkPolicy that would be refused for exceeding a size limit, and one
-    /// if a domain rule might allow connections whose names are unknown.
+    /// The mistakes in the policies, and the assumptions and gaps of this result.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

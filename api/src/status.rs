@@ -55,7 +55,7 @@ pub struct Status {
     /// The number of local pods.
     #[serde(rename = "ports")]
     pub pods: usize,
-    /// The number of local pods that network policies isolate.
+    /// The number of local pods that network policies select, also in audit mode.
     pub isolated: usize,
     /// The number of routes to other nodes' prefixes.
     pub routes: usize,
@@ -368,4 +368,17 @@ pub struct LoadBalancer {
     /// The IPs that this node announces with ARP and NDP.
     #[serde(rename = "answers_for")]
     pub announced: Vec<IpAddr>,
+    /// The IPs that this node does not announce, or only as a last resort.
+    pub withheld: Vec<WithheldIp>,
+}
+
+/// A load-balancer IP whose traffic a node leaves to other nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithheldIp {
+    /// The IP.
+    pub address: IpAddr,
+    /// Whether the node still has a BGP route for it, with the lowest preference.
+    pub last_resort: bool,
+    /// The reason.
+    pub reason: String,
 }

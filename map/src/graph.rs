@@ -29,6 +29,15 @@ pub struct Peer {
     pub name: String,
 }
 
+impl Peer {
+    /// Returns whether `name` is the peer's name, alone or as `namespace/name`.
+    pub fn is_named(&self, name: &str) -> bool {
+        let namespace = self.namespace.as_deref();
+        let local = namespace.and_then(|it| name.strip_prefix(it)?.strip_prefix('/'));
+        name == self.name || local == Some(self.name.as_str())
+    }
+}
+
 /// The outcome of a connection, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -37,7 +46,7 @@ pub enum Verdict {
     Allowed,
     /// No policy denied the connection, but the server reset it or never responded.
     Unanswered,
-    /// The server responded, but a policy in audit mode would deny the connection.
+    /// A policy in audit mode would deny an answered connection, or one-way datagrams.
     Audited,
     /// A policy denied the connection.
     Denied,

@@ -24,7 +24,11 @@ pub fn to_graph(traffic: &Traffic<'_>) -> Graph {
             0
         };
         let successes = traffic.connections.get(&(edge, true));
-        if answered || successes.is_none_or(|it| link.idle_s < it.idle_s().saturating_add(linger)) {
+        let is_superseded = successes.is_some_and(|it| {
+            let is_duplicate = link.verdict == Verdict::Audited && !it.verdict().0.is_empty();
+            is_duplicate || link.idle_s >= it.idle_s().saturating_add(linger)
+        });
+        if answered || !is_superseded {
             endpoints.extend([edge.from, edge.to]);
             links.push(link);
         }
@@ -65,7 +69,10 @@ fn link<'a>(
     connections: &Connections<'a>,
     rules: &mut RuleWriter<'a>,
 ) -> Link {
-    let (denials, policies) = connections.verdict();
+    let verdict = connections.verdict();
+    let audit = connections.one_way_audit().filter(|_| verdict.0.is_empty());
+    let is_delivered = answered || audit.is_some();
+    let (denials, policies) = audit.unwrap_or(verdict);
     let counted = connections.counted().iter();
     let [connections_per_s, bytes_per_s] = [0, 1].map(|n| {
         let rate: f64 = counted
@@ -84,7 +91,7 @@ fn link<'a>(
         to: peer(edge.to).id,
         protocol: protocol_name(edge.protocol),
         port: edge.port,
-        verdict: match (answered, denials.is_empty()) {
+        verdict: match (is_delivered, denials.is_empty()) {
             (true, true) => Verdict::Allowed,
             (true, false) => Verdict::Audited,
             (false, true) => Verdict::Unanswered,

@@ -219,7 +219,9 @@ endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.3]}]
              \nshop/db, tcp port 5432\n  newly denied from: shop: app=web (2 pods)\n";
         assert!(text.starts_with(begins), "{text}");
         let text = render(&policy("closed", "other")).expect("an answer");
-        assert!(text.starts_with("Nothing would change"), "{text}");
+        let warning = "warning: NetworkPolicy shop/closed selects no running pod";
+        assert!(text.starts_with(warning), "{text}");
+        assert!(text.contains("\nNothing would change"), "{text}");
         let rules = format!("spec: {{ingress: [{}], ", ["{}"; 1_001].join(", "));
         let text = render(&policy("large", "db").replace("spec: {", &rules)).expect("a reply");
         assert!(text.contains("more than 1000 policy rules"), "{text}");

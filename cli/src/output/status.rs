@@ -1,13 +1,14 @@
 //! Renders `viaduct status`.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::ports::Hook;
 use viaduct_api::problem::Problem;
 use viaduct_api::status::{
-    AfXdp, KernelFallback, Network, RecentTraffic, Status, Underlay, Worker,
+    AfXdp, KernelFallback, Network, RecentTraffic, Status, Underlay, WithheldIp, Worker,
 };
 use viaduct_process::escape;
 
@@ -59,6 +60,7 @@ pub(crate) fn status_text(reply: &Status) -> String {
             balancer.announced.len(),
         );
         write_labeled(&mut out, "balancer", &text);
+        write_withheld(&mut out, &balancer.withheld);
     }
     if reply.bgp.as_ref().is_some_and(Vec::is_empty) {
         write_labeled(&mut out, "bgp", "no peer selects this node");
@@ -80,6 +82,30 @@ pub(crate) fn status_text(reply: &Status) -> String {
     );
     out.push('\n');
     out + &workers_text(&reply.workers)
+}
+
+/// Lists the load-balancer IPs that the node leaves to others, by reason.
+fn write_withheld(out: &mut String, withheld: &[WithheldIp]) {
+    const LISTED: usize = 8;
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for it in withheld {
+        let state = if it.last_resort {
+            "last resort"
+        } else {
+            "not announced"
+        };
+        groups
+            .entry((state, &it.reason))
+            .or_default()
+            .push(it.address.to_string());
+    }
+    for ((state, reason), mut ips) in groups {
+        if ips.len() > LISTED {
+            let more = ips.split_off(LISTED).len();
+            ips.push(format!("and {more} more"));
+        }
+        write_labeled(out, "", &format!("{state} ({reason}): {}", ips.join(", ")));
+    }
 }
 
 /// Lists the features that are on, or those that are off.
@@ -124,7 +150,7 @@ fn cluster_text(reply: &Status) -> Vec<(&'static str, String)> {
     });
     lines.push(("peers", peers + &bad));
     let isolated = if_nonzero(reply.isolated, |it| {
-        format!(", {it} isolated by network policies (evaluated by the kernel)")
+        format!(", {it} selected by network policies (enforced or audited)")
     });
     lines.push(("pods", format!("{}{isolated}", reply.pods)));
     let mtu = if_nonzero(reply.pod_mtu.map_or(0, usize::from), |it| {

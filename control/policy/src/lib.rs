@@ -31,5 +31,5 @@ pub use matrix::{ConnectivityMatrix, Reachability, matrix};
 pub use pod_groups::{EquivalentPods, TooManyPodGroups};
 pub use why::{
     Connection, ConnectionEnd, Direction, NetworkPolicyVerdict, PolicyEvaluation, TierDecision,
-    selecting_policies, why,
+    policies_without_pods, selecting_policies, why,
 };

@@ -16,7 +16,9 @@ const FIN: u8 = 1;
 const SYN: u8 = 2;
 const RST: u8 = 4;
 const PSH: u8 = 8;
+const ICMP: u8 = 1;
 const TCP: u8 = 6;
+const ICMPV6: u8 = 58;
 
 /// The threshold, in nanoseconds, for treating a flow as unanswered. A flow is unanswered if the
 /// client's last packet came more than this long after the server's last packet.
@@ -217,6 +219,16 @@ impl Flow {
             return (false, allowed);
         }
         (true, allowed.map(|it| it.audit.as_deref().unwrap_or(it)))
+    }
+
+    /// Returns the denial by policies in audit mode, if the flow delivers data without any reply.
+    pub(super) fn one_way_audit(&self) -> Option<&FlowPolicyVerdict> {
+        // TCP needs a handshake, and an ICMP error passes with the connection that it is about.
+        let is_one_way = ![TCP, ICMP, ICMPV6].contains(&self.protocol())
+            && self.request_and_reply()[1].packets == 0
+            && self.verdict() == FlowVerdict::Forwarded;
+        let audit = self.policy_verdict.as_ref()?.audit.as_deref();
+        audit.filter(|_| is_one_way)
     }
 
     pub(crate) fn verdict(&self) -> FlowVerdict {

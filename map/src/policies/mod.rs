@@ -220,7 +220,7 @@ impl<'a> Generator<'a> {
         let own = format!("{}/{PREFIX}", self.options.namespace);
         let records = observations.histories.values().flat_map(|it| &it.records);
         let mut enforced = records
-            .filter(|it| !it.answered || it.denials.is_empty())
+            .filter(|it| (!it.answered || it.denials.is_empty()) && it.one_way_audit.is_empty())
             .flat_map(|it| &it.policies);
         if !self.options.enforce && enforced.any(|it| it.starts_with(&own)) {
             self.warn(

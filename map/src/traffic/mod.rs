@@ -123,14 +123,25 @@ impl<'a> Connections<'a> {
         }
     }
 
+    fn latest(&self) -> impl Iterator<Item = &Report<'a>> + Clone {
+        let newest = self.idle_s().saturating_add(SKEW_S);
+        let all = self.sides.iter().flatten();
+        all.filter(move |it| it.idle_s() <= newest)
+    }
+
+    /// Returns the causes and the policies, if an audit would deny the latest one-way datagrams.
+    pub(crate) fn one_way_audit(&self) -> Option<(BTreeSet<Denial>, BTreeSet<&'a str>)> {
+        let records = self.latest().map(|it| it.record);
+        let audited = records.filter(|it| !it.one_way_audit.is_empty());
+        audited.clone().next()?;
+        let denials = audited.clone().flat_map(|it| &it.one_way_audit);
+        let policies = audited.flat_map(|it| &it.policies).map(String::as_str);
+        Some((denials.copied().collect(), policies.collect()))
+    }
+
     /// Returns the causes of the latest denial, if any, and the deciding policies.
     pub(crate) fn verdict(&self) -> (BTreeSet<Denial>, BTreeSet<&'a str>) {
-        let newest = self.idle_s().saturating_add(SKEW_S);
-        let latest = self
-            .sides
-            .iter()
-            .flatten()
-            .filter(|it| it.idle_s() <= newest);
+        let latest = self.latest();
         let is_denied = latest.clone().any(|it| it.is_denied);
         let deciding =
             latest.filter(|it| it.is_denied || (!is_denied && it.record.denials.is_empty()));

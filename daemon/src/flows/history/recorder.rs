@@ -13,7 +13,7 @@ use super::{ConnectionHistory, EndKey, PodSnapshot, Record, RecordKey, history_p
 use crate::flows::domain_names::MAX_NAMES;
 use crate::flows::endpoint::FlowEndpoint;
 use crate::flows::flow::Flow;
-use crate::flows::policy_verdict::policy_port;
+use crate::flows::policy_verdict::{FlowPolicyVerdict, policy_port};
 use crate::orchestrator::StateSnapshot;
 
 /// How long an idle pod's snapshot is cached. Packets can follow the deletion of the Pod object.
@@ -121,7 +121,8 @@ impl Recorder {
         {
             return;
         }
-        if !answered && !is_attempt(flow, key.denied) {
+        let audit = flow.one_way_audit();
+        if !answered && !is_attempt(flow, key.denied || audit.is_some()) {
             return;
         }
         let counted = Counted {
@@ -147,6 +148,7 @@ impl Recorder {
                 port: key.port,
                 answered,
                 denials: [].into(),
+                one_way_audit: [].into(),
                 policies: Vec::new(),
                 domains: Vec::new(),
                 counters: Counters::default(),
@@ -155,10 +157,9 @@ impl Recorder {
         if record.counters.last != now {
             (record.from, record.to) = (end(0), end(1));
         }
-        if !is_pending && (record.counters.last != now || record.policies.is_empty()) {
-            let policies = verdict.iter().flat_map(|it| &it.policies);
-            record.policies = policies.take(MAX_POLICIES).cloned().collect();
-            record.denials = verdict.map(|it| it.denials.clone()).unwrap_or_default();
+        let is_stale = record.counters.last != now || record.policies.is_empty();
+        if !is_pending && (is_stale || audit.is_some()) {
+            set_verdict(record, verdict, audit);
         }
         add_names(&mut record.domains, &frontend.names);
         record.counters.add(now, connections - counted, new_bytes);
@@ -168,6 +169,18 @@ impl Recorder {
             *smoothed = *smoothed - *smoothed / 8 + sample / 8;
         }
     }
+}
+
+fn set_verdict(
+    record: &mut Record,
+    verdict: Option<&FlowPolicyVerdict>,
+    one_way_audit: Option<&FlowPolicyVerdict>,
+) {
+    let deciding = one_way_audit.or(verdict);
+    let policies = deciding.iter().flat_map(|it| &it.policies);
+    record.policies = policies.take(MAX_POLICIES).cloned().collect();
+    [record.denials, record.one_way_audit] =
+        [verdict, one_way_audit].map(|it| it.map(|it| it.denials.clone()).unwrap_or_default());
 }
 
 /// Returns whether an unanswered flow is a failed attempt to connect.

@@ -5,13 +5,16 @@
 mod domains;
 mod recorded;
 
+use std::sync::Arc;
+
 use anyhow::ensure;
 use viaduct_api::history::History;
 use viaduct_api::policy::{PodGroup, PolicyCheck, PortDifference, TrafficCheck};
-use viaduct_model::{Admission, Cluster, ObjectName};
-use viaduct_policy::{EquivalentPods, differences};
+use viaduct_model::{Admission, Cluster, ObjectName, Objects};
+use viaduct_policy::{EquivalentPods, differences, policies_without_pods};
 
 use self::domains::{domain_differences, egress_rules};
+use super::age::age;
 use crate::flows::FlowPolicyVerdict;
 use crate::policy::PolicyView;
 
@@ -20,6 +23,10 @@ const NO_SERVICES: &str = "this agent knows no Services, so it checked only cont
     have a name. To check other ports, use --against-traffic";
 const CILIUM_OFF: &str = "Cilium's policies are not enforced, and this result assumes that those in \
     the file are. Set the chart value `policies.cilium`, or `cilium_policies` in [kubernetes]";
+const AUDIT_IN_FILE: &str = "the file has policies in audit mode, and this result assumes that they \
+    are enforced. As written they deny nothing, even if they replace enforced policies";
+const AUDIT_IN_CLUSTER: &str = "this result ignores the cluster's other policies in audit mode. To \
+    include them, add them to the file";
 
 /// Returns the connections between pods whose verdict would change if the policies in `text` were
 /// applied. The text is YAML or JSON, and its policies replace existing ones of the same name.
@@ -64,7 +71,7 @@ fn pod_group(group: &EquivalentPods) -> PodGroup {
     }
 }
 
-/// Returns the cluster with the policies in `text` applied, their number, and warnings.
+/// Returns the cluster with the policies in `text` enforced, their number, and warnings.
 fn with_policies(cluster: &Cluster, text: &str) -> anyhow::Result<(Cluster, usize, Vec<String>)> {
     let mut new = viaduct_kubernetes::decode_manifest(text)
         .map_err(|why| anyhow::anyhow!("the file{why}"))?;
@@ -85,13 +92,58 @@ fn with_policies(cluster: &Cluster, text: &str) -> anyhow::Result<(Cluster, usiz
     if cluster.cilium.is_off && new.cilium.policies().next().is_some() {
         warnings.push(CILIUM_OFF.to_owned());
     }
-    then.cilium.namespaced.extend(new.cilium.namespaced);
-    then.cilium.clusterwide.extend(new.cilium.clusterwide);
-    then.policies = new.policies.union(then.policies);
-    then.cluster_policies = new.cluster_policies.union(then.cluster_policies);
+    if new.has_audit_policies() {
+        warnings.push(AUDIT_IN_FILE.to_owned());
+    }
+    then.policies = edited(&new.policies, |it| it.audit = false);
+    then.cluster_policies = edited(&new.cluster_policies, |it| it.audit = false);
+    then.cilium.namespaced = edited(&new.cilium.namespaced, |it| it.audit = false);
+    then.cilium.clusterwide = edited(&new.cilium.clusterwide, |it| it.audit = false);
+    warnings.extend(policies_without_pods(&then).iter().map(|policy| {
+        format!("{policy} selects no running pod. Check its namespace and its selector")
+    }));
+    add_missing(&mut then.policies, &cluster.policies);
+    add_missing(&mut then.cluster_policies, &cluster.cluster_policies);
+    add_missing(&mut then.cilium.namespaced, &cluster.cilium.namespaced);
+    add_missing(&mut then.cilium.clusterwide, &cluster.cilium.clusterwide);
+    if then.has_audit_policies() {
+        warnings.push(AUDIT_IN_CLUSTER.to_owned());
+    }
     Admission::default().apply(&mut then);
     warnings.extend(size_warnings(&then));
     Ok((then, count, warnings))
+}
+
+/// Returns a copy of `all` with `edit` applied to each object.
+fn edited<K: Ord + Clone, V: Clone>(all: &Objects<K, V>, edit: fn(&mut V)) -> Objects<K, V> {
+    let copies = all.iter().map(|(name, object)| {
+        let mut copy = V::clone(object);
+        edit(&mut copy);
+        (name.clone(), Arc::new(copy))
+    });
+    copies.collect()
+}
+
+fn add_missing<K: Ord + Clone, V>(all: &mut Objects<K, V>, others: &Objects<K, V>) {
+    for (name, object) in others {
+        all.entry(name.clone()).or_insert(Arc::clone(object));
+    }
+}
+
+/// Returns a warning if the history may lack connections of the last day.
+fn coverage_warning(history: &History) -> Option<String> {
+    let coverage = history.coverage;
+    let recorded_s = history.now.saturating_sub(coverage.since);
+    let gap = if coverage.lost > 0 && coverage.lost_at >= coverage.since {
+        "some connections did not fit in the history".to_owned()
+    } else if coverage.outage.is_some_and(|it| it.1 >= coverage.since) {
+        "the agent was down for part of the time".to_owned()
+    } else if recorded_s < 24 * 3600 {
+        format!("the history covers only {}", age(recorded_s))
+    } else {
+        return None;
+    };
+    Some(format!("{gap}, so the policies may deny more than this"))
 }
 
 /// Returns the recorded connections that the policies in `text` would newly deny or allow.
@@ -129,6 +181,7 @@ pub(crate) fn check_policies_against_history(
         }
     }
     warnings.extend(unnamed_warning(&then, &unnamed));
+    warnings.extend(coverage_warning(history));
     Ok(TrafficCheck {
         policies: count,
         evaluated: records.len(),
