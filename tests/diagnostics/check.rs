@@ -279,6 +279,23 @@ fn missing_privileges_are_reported() {
     );
 }
 
+#[test]
+fn user_namespace_and_ip_netns_exec_are_named() {
+    let mut bed = Testbed::new();
+    let a = node(&mut bed).namespace;
+    let text = config(&bed, "nested", "");
+    assert_both_fail(&bed, &a, "unshare -Ur", &text, &["in a user namespace"]);
+    let wrapper = format!("ip netns exec {}", a.name);
+    let remedy = format!("nsenter --net=/run/netns/{}", a.name);
+    assert_both_fail(&bed, &a, &wrapper, &text, &[&remedy]);
+    run_check(&bed, &a, &remedy, &text, false);
+    let mut mount = a.command("env");
+    mount.args(wrapper.split(' '));
+    mount.args([env!("CARGO_BIN_EXE_viaduct"), "mount-bpffs"]);
+    let report = combined_output(&mount.output().expect("viaduct runs"));
+    assert!(report.contains(&remedy), "{report}");
+}
+
 /// `viaduct check` prints a separate message for each mount or program that is missing from the
 /// agent's container.
 #[test]

@@ -61,6 +61,34 @@ fn one_way_connectivity_is_reported_on_both_nodes() {
     }
 }
 
+#[test]
+fn another_vni_or_vxlan_port_makes_both_nodes_unhealthy() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let first = bed.gossiping_agent(&nodes[0], &[], 2);
+    let mut second = bed.gossiping_agent(&nodes[1], &[], 1);
+    let mut current = "vni = 1\n";
+    for (keys, cause) in [
+        ("vni = 2\n", Some("network default has VNI")),
+        (
+            "vni = 1\nport = 4789\n",
+            Some("network default has UDP port"),
+        ),
+        ("vni = 1\n", None),
+    ] {
+        second.stop();
+        second.edit_config(current, keys);
+        second.start();
+        current = keys;
+        for agent in [&first, &second] {
+            wait_for(keys, || {
+                let (is_healthy, text) = agent.command("doctor --json");
+                cause.map_or(is_healthy, |it| !is_healthy && text.contains(it))
+            });
+        }
+    }
+}
+
 /// A node that has lost its state returns with the same name but a new key. One `forget` command
 /// must be enough to let it rejoin. The test runs twice, and in the second run the node also
 /// changes its address.

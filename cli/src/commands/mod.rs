@@ -406,6 +406,9 @@ impl PolicyCommand {
 }
 
 fn mount_bpffs() -> anyhow::Result<()> {
+    if let Some(advice) = bpffs::netns_exec_advice() {
+        output::print::write_stderr(&format!("warning: {advice}"));
+    }
     let outcome = if bpffs::ensure_mounted()? {
         "mounted bpffs"
     } else {

@@ -37,6 +37,21 @@ pub fn ensure_mounted() -> anyhow::Result<bool> {
     Ok(true)
 }
 
+/// Returns an explanation and the remedy if this process runs under `ip netns exec`. That command
+/// mounts a private sysfs, and gives the namespace's name as its source.
+pub fn netns_exec_advice() -> Option<String> {
+    let table = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let sys = (table.lines()).rfind(|it| it.split(' ').nth(4) == Some("/sys"))?;
+    let name = sys.split_once(" - sysfs ")?.1.split(' ').next()?;
+    let netns = format!("/run/netns/{name}");
+    Path::new(&netns).is_file().then(|| {
+        format!(
+            "`ip netns exec` hides the host's {MOUNT_POINT}, and a mount made under it ends with \
+             the command; use `nsenter --net={netns} viaduct ...` instead"
+        )
+    })
+}
+
 /// Returns whether [`MOUNT_POINT`] is a bind mount that does not propagate mounts to its source.
 /// `mountinfo` has the format of proc_pid_mountinfo(5).
 fn is_unshared_volume(mountinfo: &str) -> bool {

@@ -9,7 +9,7 @@ mod containers;
 #[cfg(test)]
 mod golden;
 mod handle;
-mod node_ports;
+pub(crate) mod node_ports;
 mod reload;
 mod rulesets;
 

@@ -9,7 +9,7 @@ use crate::policy::host_addresses;
 /// The host addresses that the `node_port_addresses` setting selects for serving NodePorts. They
 /// are cached because listing all interfaces is slow.
 #[derive(Debug, Default)]
-pub(super) struct NodePortAddresses {
+pub(crate) struct NodePortAddresses {
     /// The sorted addresses, or `None` until they have been read.
     selected: Option<Vec<IpAddr>>,
 }
@@ -17,7 +17,7 @@ pub(super) struct NodePortAddresses {
 impl NodePortAddresses {
     /// Returns the host addresses that are selected for serving NodePorts. The first call reads
     /// them from the kernel, so that a restarted agent keeps its NodePorts open.
-    pub(super) fn get(&mut self, config: &Config) -> Vec<IpAddr> {
+    pub(crate) fn get(&mut self, config: &Config) -> Vec<IpAddr> {
         if self.selected.is_none() {
             self.refresh(config);
         }

@@ -12,6 +12,7 @@ use crate::datapath::options::agent_options;
 use crate::gossip::trust::{load_ca_key, load_certificate};
 use crate::kubernetes::cluster;
 use crate::kubernetes::warnings::{manifest_warnings, unenforced_policies};
+use crate::orchestrator::node_ports::NodePortAddresses;
 use crate::preflight;
 use crate::process::{locks, runtime};
 
@@ -45,13 +46,14 @@ pub fn check_host(config: &Config) -> anyhow::Result<(Vec<Finding>, UnderlayAddr
 }
 
 /// Returns a warning for each reason why this node would not enforce network policies, and for each
-/// object in the manifest files that exceeds a size limit.
+/// problem with the manifests directory.
 ///
 /// # Errors
 /// If the runtime for the checks cannot be started.
 pub fn policy_warnings(config: &Config) -> anyhow::Result<Vec<Finding>> {
     let mut warnings = unenforced_policies(config)?;
-    warnings.extend(manifest_warnings(config)?);
+    let addresses = NodePortAddresses::default().get(config);
+    warnings.extend(manifest_warnings(config, &addresses)?);
     Ok(warnings.into_iter().map(Finding::warning).collect())
 }
 

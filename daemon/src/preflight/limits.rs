@@ -38,6 +38,12 @@ const NEEDED_FOR_TC: RequiredCapability = (
 /// Reports missing capabilities, and hard resource limits that are too low.
 pub(crate) fn findings(options: &RouterOptions, pods: usize) -> Vec<Finding> {
     let mut findings = Vec::new();
+    if capabilities::are_namespaced() {
+        findings.push(Finding::error(
+            "this process is in a user namespace, whose capabilities cannot load eBPF programs: \
+             run as the host's root, not in a rootless container or with `hostUsers: false`",
+        ));
+    }
     let has = capabilities::effective();
     let for_tc = (options.tc != TcRole::Disabled).then_some(NEEDED_FOR_TC);
     for (any, name, why) in NEEDED.into_iter().chain(for_tc) {

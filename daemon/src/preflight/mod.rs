@@ -26,6 +26,7 @@ pub use self::cluster_check::check_cluster;
 pub(crate) use self::cluster_check::default_kubeconfig;
 pub use self::host_check::{check_host, policy_warnings};
 use self::udp_ports::is_udp_port_taken;
+use crate::bpffs::{MOUNT_POINT, netns_exec_advice};
 use crate::datapath::options::router_options;
 
 /// Runs the host checks. If `running` is set, this node's agent is already running, and the checks
@@ -185,10 +186,16 @@ fn check_bpffs(directory: &Path) -> Option<Finding> {
     match statfs(&ancestor) {
         Ok(found) if found.filesystem_type() == BPF_FS_MAGIC => why_unwritable(directory)
             .map(|why| Finding::error(format!("cannot write in {shown}: {why}"))),
-        Ok(_) => Some(Finding::error(format!(
-            "{shown} is not in a BPF filesystem: mount one on the host (viaduct mount-bpffs, or \
-             mount -t bpf bpf /sys/fs/bpf), or set runtime.bpffs"
-        ))),
+        Ok(_) => {
+            let hidden = netns_exec_advice().filter(|_| directory.starts_with(MOUNT_POINT));
+            let fix = hidden.as_deref().unwrap_or(
+                "mount one on the host (viaduct mount-bpffs, or mount -t bpf bpf /sys/fs/bpf), or \
+                 set runtime.bpffs",
+            );
+            Some(Finding::error(format!(
+                "{shown} is not in a BPF filesystem: {fix}"
+            )))
+        }
         Err(e) => Some(Finding::error(format!("cannot access {shown}: {e}"))),
     }
 }

@@ -1,5 +1,7 @@
 //! Reads this process's capabilities. Their numbers are in `include/uapi/linux/capability.h`.
 
+use std::os::unix::fs::MetadataExt;
+
 pub(crate) const NET_ADMIN: u32 = 12;
 pub(crate) const NET_RAW: u32 = 13;
 pub(crate) const IPC_LOCK: u32 = 14;
@@ -11,6 +13,13 @@ pub(crate) const BPF: u32 = 39;
 pub(crate) fn effective() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     parse(&status).unwrap_or(u64::MAX)
+}
+
+/// Returns whether the capabilities apply only inside a user namespace, as in a rootless container.
+pub(crate) fn are_namespaced() -> bool {
+    /// The fixed inode number of the initial user namespace.
+    const PROC_USER_INIT_INO: u64 = 0xEFFF_FFFD;
+    std::fs::metadata("/proc/self/ns/user").is_ok_and(|it| it.ino() != PROC_USER_INIT_INO)
 }
 
 fn parse(status: &str) -> Option<u64> {

@@ -11,7 +11,7 @@ use viaduct_model::Cluster;
 use super::ReportView;
 use super::objects::{local_pod_problems, object_problems};
 use super::problem::NodeProblem;
-use super::problems::{describe_rejected_entry, is_of_node_object, problems};
+use super::problems::{CLOSED_NODE_PORTS, describe_rejected_entry, is_of_node_object, problems};
 
 /// Returns the problems that this node publishes as Kubernetes Events. Problems in the
 /// communication between nodes are left out, because one failed node would otherwise cause an Event
@@ -62,6 +62,7 @@ pub(crate) fn not_ready(problems: &[EventProblem]) -> Option<String> {
 
 fn is_local_problem(problem: &NodeProblem) -> bool {
     problem.not_ready
+        || problem.key.as_deref() == Some(CLOSED_NODE_PORTS)
         || !matches!(
             problem.subject,
             "bgp" | "encryption" | "gossip" | "route" | "kubernetes" | "service" | "object"

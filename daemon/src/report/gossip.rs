@@ -7,8 +7,8 @@ use viaduct_api::peers::{
     ConfiguredPeer, OutdatedPeer, Peer, PeerDetails, PeerSource, PeerState, Peers,
 };
 use viaduct_gossip::{
-    GossipNodeState, GossipStatus, OutdatedNode, PeerStatus, RecordContent, RejectedRecordStatus,
-    StoreError, TrustError,
+    DatagramError, GossipNodeState, GossipStatus, OutdatedNode, PeerStatus, RecordContent,
+    RejectedRecordStatus, StoreError, TrustError,
 };
 
 use super::problem::NodeProblem;
@@ -312,8 +312,13 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
         waited.as_secs(),
         error.unwrap_or_default()
     );
+    let key = if status.refused.contains_key(&DatagramError::UnknownKey) {
+        "datagrams with an unknown key have arrived, so compare `viaduct key list` on both nodes; "
+    } else {
+        ""
+    };
     let fix = format!(
-        "check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]",
+        "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]",
         peer.port
     );
     let problem = NodeProblem::minor("gossip", text, Some(fix));

@@ -4,18 +4,14 @@
 use viaduct_model::Problem;
 
 use super::ReportView;
+use crate::kubernetes::warnings::cluster_problems;
 
 /// Returns a problem for each part of a Kubernetes object that this node rejects or ignores.
 pub(crate) fn object_problems(view: &ReportView<'_>) -> Vec<Problem> {
     let Some(state) = &view.state.cluster else {
         return Vec::new();
     };
-    let mut all = state.object_problems.to_vec();
-    all.extend(state.cluster.policy_problems(view.config().policies));
-    all.extend(state.cluster.snat_problems());
-    if view.config().watches_services() {
-        all.extend(state.cluster.refused_services());
-    }
+    let mut all = cluster_problems(view.config(), state);
     all.extend(view.state.assigned.problems.iter().cloned());
     all.extend(view.balancing.problems.iter().cloned());
     all.extend(local_pod_problems(view));

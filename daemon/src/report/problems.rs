@@ -16,11 +16,14 @@ use crate::cni::capacity_error;
 use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
 use crate::kubernetes::node_ip;
+use crate::kubernetes::warnings::closed_node_ports;
 use crate::table_usage::TableUsage;
 
 /// The maximum number of problems that the node's status lists about Kubernetes objects. The log
 /// contains all of these problems.
 const LISTED_OBJECTS: usize = 50;
+/// The key of the problem that this node has no address for NodePorts.
+pub(super) const CLOSED_NODE_PORTS: &str = "closed NodePorts";
 
 /// Returns all problems of this node, starting with those that make it not ready.
 pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
@@ -42,6 +45,8 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(full_networks(view));
     all.extend(routes(view));
     all.extend(route_warnings(view));
+    all.extend(rejected_announcements(view));
+    all.extend(node_ports(view));
     all.extend(encryption::problems(view));
     all.extend(services(view));
     let bgp = view.bgp.problems.iter();
@@ -230,12 +235,42 @@ pub(super) fn is_of_node_object(view: &ReportView<'_>, refused: &RejectedEntry) 
     refused.source == Source::Kubernetes && !refused.notice && !is_policy
 }
 
-/// Describes a rejected entry of a Node object.
+/// Describes a rejected entry of a Node object or a gossip record.
 pub(super) fn describe_rejected_entry(refused: &RejectedEntry) -> String {
     let RejectedEntry {
         node, what, why, ..
     } = refused;
     format!("{what} of node {node} is not used: {why}")
+}
+
+/// Reports the gossip peers whose announcements this node rejects. An unreachable peer does not
+/// count, because the record of a removed node stays until it is forgotten.
+fn rejected_announcements(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let (nodes, me) = (&view.gossip.as_ref()?.nodes, &view.config().node.name);
+    let is_live_peer = |name: &String| name != me && nodes.get(name).is_some_and(|it| it.answers);
+    let mut rejected: Vec<_> = (view.state.merged.refused.iter())
+        .filter(|it| it.source == Source::Gossip && !it.notice && is_live_peer(&it.node))
+        .collect();
+    rejected.dedup_by(|a, b| a.node == b.node);
+    let failures = rejected.into_iter().map(|it| {
+        let usual = "make both nodes' [[networks]] and allowlists agree (viaduct peers)";
+        let fix = it.mend.as_deref().unwrap_or(usual);
+        (describe_rejected_entry(it), fix.to_owned())
+    });
+    let peers = nodes.keys().filter(|it| *it != me).count();
+    summarize(
+        "route",
+        "peers announce routes that are rejected",
+        peers,
+        failures,
+    )
+}
+
+fn node_ports(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let frontends = view.state.services.as_ref()?.iter();
+    let open = frontends.filter(|it| it.1.node_port).map(|it| it.0.address);
+    let (text, fix) = closed_node_ports(view.config(), view.state.cluster.as_ref()?, open)?;
+    Some(NodeProblem::minor("service", text, Some(fix)).with_key(CLOSED_NODE_PORTS.to_owned()))
 }
 
 /// Reports that another node has the same name as this one.

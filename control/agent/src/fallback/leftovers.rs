@@ -31,7 +31,7 @@ pub enum LeftoversError {
     /// The node's agent ran in another network namespace.
     #[error(
         "node {node} ran in another network namespace (according to {}): nothing was removed; run \
-         this there (ip netns exec NAME ..., nsenter --net=...)",
+         this there (nsenter --net=/run/netns/NAME ...)",
         file.display()
     )]
     OtherNamespace {

@@ -100,9 +100,11 @@ impl<'a> Merger<'a> {
             let mut seen = Vec::new();
             for announced in node.record.networks() {
                 let networks = &self.sources.networks;
-                // Ignore networks that this node is not part of.
                 let here = networks.iter().position(|n| n.vni.get() == announced.vni);
-                let Some(network) = here else { continue };
+                let Some(network) = here else {
+                    self.check_unknown_vni(index, node, announced);
+                    continue;
+                };
                 if seen.contains(&network) {
                     let why = "it is listed twice; the first entry is used".to_owned();
                     self.reject_announced(index, &format!("VNI {}", announced.vni), why);
@@ -134,6 +136,33 @@ impl<'a> Merger<'a> {
             }
         }
         parts
+    }
+
+    /// Reports a VNI that this node lacks, if it has the prefixes of a network that `node` lacks.
+    fn check_unknown_vni(
+        &mut self,
+        index: usize,
+        node: &NodeAnnouncement,
+        announced: &NetworkPart,
+    ) {
+        let (sources, theirs) = (self.sources, node.record.networks());
+        let meant = sources.networks.iter().enumerate().find(|(_, network)| {
+            let mut claims = announced.prefixes.iter();
+            let cluster = &network.cluster_prefixes;
+            theirs.iter().all(|it| it.vni != network.vni.get())
+                && claims.any(|claim| cluster.iter().any(|it| it.contains(&claim.prefix)))
+        });
+        let Some((position, network)) = meant else {
+            return;
+        };
+        let (name, own, vni) = (&network.name, network.vni.get(), announced.vni);
+        let why = format!("network {name} has VNI {own} here and {vni} there");
+        self.reject_announced(index, &format!("VNI {vni}"), why);
+        if let Some(refused) = self.rejected.last_mut() {
+            refused.mend = Some("set the same `vni` in [[networks]] on all nodes".to_owned());
+            // Different tenants' networks may use the same addresses.
+            refused.notice = position > 0;
+        }
     }
 
     /// Picks a remote node's VTEP IP from `owned`, that node's addresses. The result is the first

@@ -77,11 +77,16 @@ fn mismatched_udp_port_or_vni_yields_no_route() {
     let mut port = node("c", &["192.0.2.3"], &["10.244.3.0/24"]);
     part(&mut other).vni = 7;
     part(&mut port).port = 4789;
-    let all = merged(&[other, port]);
+    let mut unrelated = node("d", &["192.0.2.4"], &["172.16.4.0/24"]);
+    part(&mut unrelated).vni = 8;
+    let all = merged(&[other, port, unrelated]);
     assert_eq!(learned(&all), [""; 0]);
     assert_eq!(
         rejections(&all),
-        ["c VNI 1: network default has UDP port 8472 here and 4789 there"]
+        [
+            "a VNI 7: network default has VNI 1 here and 7 there",
+            "c VNI 1: network default has UDP port 8472 here and 4789 there"
+        ]
     );
 }
 
