@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::rig::{POOL, WEB, await_established, await_problem, peer, service, sessions};
 use super::routers::Router;
-use crate::common::{AgentSetup, TopologyBuilder};
+use crate::common::{AgentSetup, Process, TopologyBuilder};
 use crate::kubernetes::api_servers::local_api_config;
 
 #[test]
@@ -45,6 +45,37 @@ fn peers_without_a_session_lose_their_routes() {
     assert_eq!(router.next_hops(WEB[0]), [2]);
     second.cleanup();
     router.await_next_hops(&WEB, &[]);
+}
+
+#[test]
+fn without_cache_and_api_server_the_stored_routes_resume() {
+    let hosts = TopologyBuilder::<1>::new();
+    let router = Router::bird(&hosts.bed, &hosts.outside, &["192.0.2.1 as 65001"]);
+    service(&hosts.bed, "web", 7, "Cluster");
+    let peer = peer("192.0.2.50", 65001, "graceful_restart = false");
+    let keys = format!("{POOL}{peer}[[bgp.advertisements]]\ncommunities = ['1:1']\n");
+    let mut cluster = hosts.start_with_keys([], &keys);
+    let ([agent], bed) = (&mut cluster.agents, &cluster.bed);
+    router.await_next_hops(&WEB, &[1]);
+    agent.stop();
+    router.await_next_hops(&WEB, &[]);
+    let stored = fs::read_to_string(agent.directory.join(format!("{}.bgp", agent.name)));
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("an ID");
+    let fixture = include_str!("../compat/version-1-routes.bgp").replace("BOOT_ID", boot_id.trim());
+    assert_eq!(stored.expect("a file"), fixture.trim());
+
+    let manifests = format!(
+        "[kubernetes]\nmanifests = \"{}\"\n",
+        bed.manifests().display()
+    );
+    let config = fs::read_to_string(&agent.file).expect("a file");
+    let servers = local_api_config(bed.directory.path());
+    fs::write(&agent.file, config.replace(&manifests, &servers)).expect("a file");
+    let mut command = agent.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
+    command.args(["run", "--config"]).arg(&agent.file);
+    let _waiting = Process::start(command);
+    router.await_next_hops(&WEB, &[1]);
+    assert!(router.paths(WEB[1]).contains("(1,1)"));
 }
 
 #[test]

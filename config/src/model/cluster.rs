@@ -82,6 +82,18 @@ pub struct DnsStub {
     pub servers: Vec<SocketAddr>,
 }
 
+/// The load-balancer traffic that leaves a node when it is cordoned.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum OnCordon {
+    /// No traffic.
+    Keep,
+    /// The traffic of `externalTrafficPolicy: Cluster` Services that BGP attracts.
+    #[default]
+    MoveBgp,
+    /// All traffic that another node can serve.
+    Move,
+}
+
 /// The `[load_balancer]` table: address allocation for Services of type LoadBalancer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadBalancerConfig {
@@ -91,6 +103,8 @@ pub struct LoadBalancerConfig {
     /// Whether nodes with the label `node.kubernetes.io/exclude-from-external-load-balancers`
     /// announce LoadBalancer addresses too.
     pub ignore_exclude_label: bool,
+    /// The reaction to a cordon.
+    pub on_cordon: OnCordon,
     /// The ID of the kernel routing table to which the agent adds a route for each LoadBalancer
     /// address that this node serves. A BGP speaker can then announce those routes. The kernel's
     /// reserved table IDs are not allowed. If `None`, no routes are added.

@@ -8,8 +8,8 @@ use toml::Spanned;
 
 use super::networks::CheckedNetwork;
 use super::prefix::{self, special_use};
-use super::values::{UniqueValues, check_name, number, required, required_list};
-use crate::model::{LoadBalancerConfig, PoolConfig, RouteConfig, UnderlayConfig};
+use super::values::{UniqueValues, check_name, choice, number, required, required_list};
+use crate::model::{LoadBalancerConfig, OnCordon, PoolConfig, RouteConfig, UnderlayConfig};
 use crate::raw::{Kubernetes, LoadBalancer, Pool};
 use crate::source::ErrorCollector;
 
@@ -48,9 +48,15 @@ pub(super) fn load_balancer(
         let message = "tables 253 to 255 are reserved by the kernel; use another, like 118";
         problems.report(&table.span(), message.to_owned());
     }
+    let choices = [
+        ("keep", OnCordon::Keep),
+        ("move-bgp", OnCordon::MoveBgp),
+        ("move", OnCordon::Move),
+    ];
     Some(LoadBalancerConfig {
         layer2: raw.layer2.unwrap_or(true),
         ignore_exclude_label: raw.ignore_exclude_label.unwrap_or(false),
+        on_cordon: choice(raw.on_cordon.as_ref(), "on_cordon", &choices, problems),
         route_table,
         pools,
     })

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -31,6 +32,9 @@ pub struct AgentStatus {
     pub underlay: Option<UnderlayStatus>,
     /// The reason why the underlay is unusable, or `None` if it is usable.
     pub underlay_problem: Option<String>,
+    /// Since when the underlay has had no carrier or no address, so that even the kernel cannot
+    /// use it.
+    pub underlay_lost: Option<Instant>,
     /// Advice for fixing `underlay_problem`.
     pub underlay_mend: Option<String>,
     /// The kernel fallback's status, or `None` if it is disabled.

@@ -138,6 +138,7 @@ pub(crate) fn link(index: u32, name: &str) -> LinkInfo {
         mac: Some(mac(0xe0)),
         mtu: 1500,
         up: true,
+        carrier: true,
         kind: Some("veth".into()),
         num_rx_queues: 2,
         num_tx_queues: 2,

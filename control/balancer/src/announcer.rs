@@ -11,7 +11,9 @@
 //! With gossip, the IP moves after a minute, or once the host has left probes unanswered for a
 //! second.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -34,6 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct Announcer {
     roles: watch::Sender<AnnouncerRoles>,
     problem: watch::Receiver<Option<String>>,
+    adopted: watch::Receiver<BTreeSet<IpAddr>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -46,14 +49,16 @@ impl Announcer {
     pub fn start(interface: String) -> io::Result<Self> {
         let (roles, wanted) = watch::channel(AnnouncerRoles::default());
         let (report, problem) = watch::channel(None);
+        let (adopt, adopted) = watch::channel(BTreeSet::new());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let thread = thread::Builder::new().name("announcer".to_owned());
-        let serve = move || runtime.block_on(announce(&interface, wanted, &report));
+        let serve = move || runtime.block_on(announce(&interface, wanted, &report, &adopt));
         Ok(Self {
             roles,
             problem,
+            adopted,
             thread: Some(thread.spawn(serve)?),
         })
     }
@@ -67,6 +72,11 @@ impl Announcer {
             *known = roles;
             changed
         });
+    }
+
+    /// Returns the IPs that this node announces because the elected node has handed them over.
+    pub fn adopted(&self) -> BTreeSet<IpAddr> {
+        self.adopted.borrow().clone()
     }
 
     /// Returns the error that currently prevents the announcer from answering ARP and NDP requests,
@@ -92,12 +102,13 @@ async fn announce(
     interface: &str,
     mut wanted: watch::Receiver<AnnouncerRoles>,
     report: &watch::Sender<Option<String>>,
+    adopted: &watch::Sender<BTreeSet<IpAddr>>,
 ) {
     while wanted.has_changed().is_ok() {
         let why = match LinkResponder::open(interface) {
             Ok(mut link) => {
                 report.send_replace(None);
-                match link.serve(&mut wanted).await {
+                match link.serve(&mut wanted, adopted).await {
                     Ok(()) => return,
                     Err(error) => error,
                 }

@@ -15,6 +15,7 @@ mod hash;
 mod leases;
 mod packets;
 mod range;
+mod too_big;
 
 pub use allocation::{
     LoadBalancerAllocation, LoadBalancerPool, LoadBalancerService, PoolFamily, allocate,
@@ -23,3 +24,4 @@ pub use announcer::{Announcer, AnnouncerRoles};
 pub use election::{ElectionCandidate, elect};
 pub use leases::{Lease, LeaseTable, Ledger, PeerTable};
 pub use range::IpRange;
+pub use too_big::{TooBig, TooBigSocket};

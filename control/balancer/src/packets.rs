@@ -19,6 +19,9 @@ const HOP_LIMIT: u8 = 255;
 /// these bytes, which appear as padding after an ARP message and as an experimental option in an
 /// NDP message (RFC 4727 section 3.5).
 const STOP_TAG: [u8; 8] = *b"\xfd\x01viadct";
+/// The bytes after [`STOP_TAG`] that ask the next node to take the IP over. An agent that does not
+/// know them sees a plain stop notice.
+const HANDOVER_TAG: [u8; 8] = *b"\xfd\x01leave1";
 /// The offsets of [`STOP_TAG`] in an ARP frame and in a neighbour advertisement.
 const ARP_TAG_OFFSET: usize = 42;
 const NDP_TAG_OFFSET: usize = 86;
@@ -37,6 +40,8 @@ pub(crate) struct NeighbourMessage {
     pub(crate) claimed_ip: Option<IpAddr>,
     /// Whether the message is a [`stop_notice`] for `claimed_ip`.
     pub(crate) is_stopping: bool,
+    /// Whether the stop notice asks for a handover.
+    pub(crate) hands_over: bool,
 }
 
 /// Parses an ARP or NDP message from an Ethernet frame. Returns `None` if the frame is invalid or
@@ -60,6 +65,12 @@ fn is_stop_notice(frame: &[u8], all_hosts: Mac, offset: usize) -> bool {
     frame.starts_with(&all_hosts) && rest.is_some_and(|it| it.starts_with(&STOP_TAG))
 }
 
+/// Returns whether the stop tag at `offset` is followed by [`HANDOVER_TAG`].
+fn has_handover_tag(frame: &[u8], offset: usize) -> bool {
+    let rest = frame.get(offset + STOP_TAG.len()..);
+    rest.is_some_and(|it| it.starts_with(&HANDOVER_TAG))
+}
+
 fn parse_arp(frame: &[u8], arp: &ArpEthIpv4Packet) -> NeighbourMessage {
     let [sender, target] = [arp.sender_ipv4_addr(), arp.target_ipv4_addr()];
     let source = (!sender.is_unspecified()).then_some(IpAddr::V4(sender));
@@ -71,6 +82,7 @@ fn parse_arp(frame: &[u8], arp: &ArpEthIpv4Packet) -> NeighbourMessage {
         requested_ip: is_request.then_some(target.into()),
         claimed_ip: source,
         is_stopping: is_stop_notice(frame, BROADCAST, ARP_TAG_OFFSET),
+        hands_over: has_handover_tag(frame, ARP_TAG_OFFSET),
     }
 }
 
@@ -93,6 +105,7 @@ fn parse_ndp(frame: &[u8], packet: &SlicedPacket<'_>) -> Option<NeighbourMessage
         requested_ip: None,
         claimed_ip: None,
         is_stopping: is_stop_notice(frame, all_nodes().0, NDP_TAG_OFFSET),
+        hands_over: has_handover_tag(frame, NDP_TAG_OFFSET),
     };
     match icmp.payload_slice().ok()? {
         Icmpv6PayloadSlice::NeighborSolicitation(it) => {
@@ -155,15 +168,19 @@ pub(crate) fn announcements(address: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
 
 /// Builds a stop notice, which is an ARP or NDP announcement of `address` with an extra tag. The
 /// tag informs other agents that the agent at `mac` is stopping, but that its node will keep
-/// forwarding traffic.
-pub(crate) fn stop_notice(address: IpAddr, mac: Mac) -> Vec<u8> {
+/// forwarding traffic. With `hands_over`, the node may not.
+pub(crate) fn stop_notice(address: IpAddr, mac: Mac, hands_over: bool) -> Vec<u8> {
+    let mut tags = STOP_TAG.to_vec();
+    if hands_over {
+        tags.extend(HANDOVER_TAG);
+    }
     match address {
         IpAddr::V4(address) => {
             let mut frame = arp_frame(arp_request(mac, address, address), BROADCAST);
-            frame.extend(STOP_TAG);
+            frame.extend(tags);
             frame
         }
-        IpAddr::V6(address) => advertisement(address, mac, all_nodes(), false, &STOP_TAG),
+        IpAddr::V6(address) => advertisement(address, mac, all_nodes(), false, &tags),
     }
 }
 
@@ -339,7 +356,12 @@ mod tests {
                 let message = parse_frame(frame).expect("sound");
                 (message.sender_mac, message.claimed_ip, message.is_stopping)
             };
-            let mut notice = stop_notice(ip, OWN);
+            // The tags are a wire format.
+            let handover = stop_notice(ip, OWN, true);
+            assert!(handover.ends_with(b"\xfd\x01viadct\xfd\x01leave1"));
+            assert!(parse_frame(&handover).is_some_and(|it| it.is_stopping && it.hands_over));
+            let mut notice = stop_notice(ip, OWN, false);
+            assert!(parse_frame(&notice).is_some_and(|it| !it.hands_over));
             // Ethernet pads short frames.
             notice.resize(notice.len().max(60), 0);
             assert_eq!(parsed(&notice), (OWN, Some(ip), true));

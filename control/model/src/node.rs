@@ -36,6 +36,9 @@ pub struct Node {
     /// Whether the node is cordoned.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unschedulable: bool,
+    /// Whether the kubelet reports a graceful node shutdown.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shutting_down: bool,
     /// Whether the `Ready` condition is `True`. `None` if the condition is absent.
     pub ready: Option<bool>,
     /// Whether the node has the `exclude-from-external-load-balancers` label.

@@ -25,6 +25,8 @@ pub struct LinkInfo {
     pub mtu: u32,
     /// Whether the interface is administratively up (`IFF_UP`).
     pub up: bool,
+    /// Whether the interface is up and has carrier (`IFF_LOWER_UP`).
+    pub carrier: bool,
     /// The kind of a virtual interface, such as `veth` or `bridge`, or `None` for hardware.
     pub kind: Option<String>,
     /// The number of RX queues allocated when the interface was created.
@@ -164,6 +166,7 @@ impl LinkInfo {
             mac: None,
             mtu: 0,
             up: message.header.flags.contains(LinkFlags::Up),
+            carrier: message.header.flags.contains(LinkFlags::LowerUp),
             kind: None,
             num_rx_queues: 1,
             num_tx_queues: 1,

@@ -40,6 +40,8 @@ pub(crate) struct BgpManager(Arc<Mutex<Sessions>>);
 struct Sessions {
     /// The speaker, which starts with the first peer.
     speaker: Option<Speaker>,
+    /// The previous agent's peers.
+    previous: Vec<Peer>,
     wanted: Plan,
     /// Whether `wanted` comes from a complete set of objects. If not, it is only reported.
     synced: bool,
@@ -62,6 +64,7 @@ impl BgpManager {
             .inspect_err(|why| tracing::warn!("{why}"))
             .unwrap_or_default();
         Self(Arc::new(Mutex::new(Sessions {
+            previous: announced.iter().map(|it| it.peer.clone()).collect(),
             announced,
             ..Sessions::default()
         })))
@@ -210,7 +213,7 @@ impl Sessions {
 
     fn try_apply(&mut self, config: &Config) -> Result<(), String> {
         if self.speaker.is_none() && !self.applied.is_empty() {
-            let started = Speaker::start(set_tcp_md5_key);
+            let started = Speaker::start(set_tcp_md5_key, &self.previous);
             self.speaker = Some(started.map_err(|why| format!("cannot start BGP: {why}"))?);
         }
         if let Some(speaker) = &mut self.speaker {

@@ -1,17 +1,20 @@
 //! `NODE.bgp`: this node's peers, and the addresses that it announces to each.
 //!
-//! The next agent resumes these routes even if it is not ready. `viaduct cleanup` withdraws them
-//! without the configuration. The file has the paths of passwords, not the passwords.
+//! The next agent resumes these routes even if it is not ready, or has no objects.
+//! `viaduct cleanup` withdraws them without the configuration. The file has the paths of passwords,
+//! not the passwords.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use viaduct_agent::NetnsId;
-use viaduct_bgp::{Peer, Routes, flush_stale_routes};
+use viaduct_bgp::{Attributes, Peer, Routes, flush_stale_routes};
 use viaduct_config::RuntimeConfig;
 use viaduct_router::set_tcp_md5_key;
 
@@ -34,14 +37,34 @@ pub(super) struct Announced {
     pub(super) peer: Peer,
     /// Sorted and aggregated, so that a pool's consecutive addresses take a few entries.
     pub(super) prefixes: Vec<IpNet>,
+    /// The exact routes, grouped by their attributes. Older releases omit and ignore them.
+    #[serde(default)]
+    routes: Vec<(Arc<Attributes>, Vec<IpNet>)>,
 }
 
 impl Announced {
     pub(super) fn new(peer: &Peer, routes: &Routes) -> Self {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (prefix, attributes) in routes {
+            groups
+                .entry(Arc::clone(attributes))
+                .or_default()
+                .push(*prefix);
+        }
         Self {
             peer: peer.clone(),
+            routes: groups.into_iter().collect(),
             prefixes: IpNet::aggregate(&routes.keys().copied().collect()),
         }
+    }
+
+    /// Returns the stored routes that `prefixes` still covers.
+    pub(super) fn routes(&self) -> Routes {
+        let groups = self.routes.iter();
+        let all = groups.flat_map(|(attributes, prefixes)| {
+            prefixes.iter().map(move |it| (*it, Arc::clone(attributes)))
+        });
+        all.filter(|(prefix, _)| self.covers(prefix)).collect()
     }
 
     pub(super) fn covers(&self, prefix: &IpNet) -> bool {

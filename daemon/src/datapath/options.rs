@@ -237,6 +237,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             fast_node_ports: config.fast_node_ports,
             dns: config.dns.is_some(),
             dns_fallbacks: viaduct_ir::DnsFallbacks::new(),
+            routed_prefixes: Vec::new(),
             learned_addresses: viaduct_nftables::LiveSets::default(),
             policies: None,
             remove_on_shutdown: config.slow_path.on_exit == OnExit::Remove,

@@ -11,7 +11,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
 use viaduct_router::WorkerLiveness;
 
 use crate::control_socket::handlers::ControlHandler;
@@ -21,6 +22,8 @@ use crate::report::not_ready;
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest interval between status notifications.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// How long `systemctl` may take.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends sd_notify(3) messages. Does nothing if the process has no supervisor.
 pub(crate) struct SystemdNotifier(Option<NotifySocket>);
@@ -51,6 +54,17 @@ impl SystemdNotifier {
         if let Some(listener) = &self.0 {
             listener.send(message);
         }
+    }
+
+    /// Returns whether systemd supervises the agent, and is shutting the host down.
+    pub(crate) async fn is_host_stopping(&self) -> bool {
+        if self.0.is_none() {
+            return false;
+        }
+        let mut query = Command::new("systemctl");
+        query.arg("is-system-running").env_remove("NOTIFY_SOCKET");
+        let output = timeout(QUERY_TIMEOUT, query.kill_on_drop(true).output()).await;
+        matches!(output, Ok(Ok(it)) if it.stdout.starts_with(b"stopping"))
     }
 
     /// Periodically sends the `STATUS=` and `WATCHDOG=1` notifications to systemd. `WATCHDOG=1` is

@@ -7,7 +7,7 @@ use viaduct_agent::{AgentStatus, FallbackStatus, PortState, RouteState};
 use viaduct_api::problem::Problem;
 use viaduct_api::status::{
     AfXdp, BpfVerdicts, KernelFallback, LoadBalancer, Network, PodPrefix, RecentTraffic,
-    ServiceCounts, Status, Underlay, Worker, WorkerState,
+    ServiceCounts, Status, Underlay, WithheldIp, Worker, WorkerState,
 };
 use viaduct_fib::PortId;
 use viaduct_model::NotEnforced;
@@ -23,6 +23,7 @@ use super::routes::count_native;
 use super::{ReportView, nodes};
 use crate::cni::prefix_usage;
 use crate::datapath::counter_history::CounterSample;
+use crate::load_balancer::attraction::Attraction;
 use crate::process::procfs::worker_stats;
 
 pub(crate) fn status(view: &ReportView<'_>) -> Status {
@@ -85,8 +86,34 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         load_balancer: config.load_balancer.is_some().then(|| LoadBalancer {
             services: view.balancing.services,
             announced: view.balancing.announced.iter().copied().collect(),
+            withheld: withheld(view),
         }),
     }
+}
+
+fn withheld(view: &ReportView<'_>) -> Vec<WithheldIp> {
+    let obstacle = view.bgp.obstacles();
+    let all = view.balancing.unannounced.iter();
+    let all = all.filter(|(ip, _)| !view.balancing.announced.contains(*ip));
+    all.filter_map(|(&address, it)| {
+        let by_bgp = view
+            .config()
+            .bgp
+            .as_ref()
+            .map(|_| (it.by_bgp, obstacle(address)));
+        let (last_resort, reason) = match by_bgp {
+            None => (false, it.reason.as_str()),
+            Some((Attraction::Withdrawn(why), _) | (_, Some(why))) => (false, why),
+            Some((Attraction::LastResort(why), None)) => (true, why),
+            Some((Attraction::Preferred, None)) => return None,
+        };
+        Some(WithheldIp {
+            address,
+            last_resort,
+            reason: reason.to_owned(),
+        })
+    })
+    .collect()
 }
 
 fn af_xdp(view: &ReportView<'_>, router: &Router) -> Option<AfXdp> {

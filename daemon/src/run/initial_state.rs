@@ -11,11 +11,13 @@ use viaduct_gossip::{Gossip, NodeIdentity};
 use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
 
+use crate::bgp::BgpManager;
 use crate::cni;
 use crate::domains::DomainPolicies;
 use crate::encryption::{EncryptionManager, PlanInputs};
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
+use crate::load_balancer::routed_prefixes;
 use crate::orchestrator::compiled::ClusterCompiler;
 use crate::state::desired::DesiredState;
 use crate::state::local_pods;
@@ -30,10 +32,14 @@ pub(super) async fn await_cluster(
     cluster: &mut ClusterWatch,
     config: &Config,
     note: &StartupNote,
+    bgp: &BgpManager,
 ) -> anyhow::Result<Config> {
-    let needed = config.has_api_servers() && (config.services || config.policies);
     let known = cluster.states.borrow().synced;
-    if needed && !known && has_fallback(&Kernel::open()?).await? {
+    let inherits = config.has_api_servers() && !known && has_fallback(&Kernel::open()?).await?;
+    if inherits {
+        bgp.resume(config);
+    }
+    if inherits && (config.services || config.policies) {
         tracing::warn!(
             "no usable cache of the cluster: the last agent's routes, Services and policies stay \
              in the kernel, and this one waits for an API server"
@@ -180,6 +186,7 @@ pub(super) fn initial_compile(
         let services = services.as_deref();
         slow_path.services = services.map(|it| compiled.service_ruleset(config, it));
         slow_path.dns_fallbacks = compiled.dns_fallbacks(config, state, services, own_dns);
+        slow_path.routed_prefixes = routed_prefixes(config, &compiled.assigner.assigned());
         slow_path.learned_addresses = domains.sets();
         let policies = compiled.policies(desired, state);
         slow_path.policies = policies.map(|it| compiled.policy_ruleset(config, &it));

@@ -32,7 +32,9 @@ use self::initial_state::{
     await_cluster, initial_compile, initial_merge, initial_plan_inputs, initial_remote_pods,
     recover, start_encryption, start_gossip,
 };
-use self::shutdown::{abort_startup, apply_exit_policy, await_exit, exit_result, unless_stopped};
+use self::shutdown::{
+    abort_startup, announce_exit, apply_exit_policy, await_exit, exit_result, unless_stopped,
+};
 use crate::bgp::BgpManager;
 use crate::cni::CniHandler;
 use crate::control_socket::handlers::ControlHandler;
@@ -45,6 +47,7 @@ use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd::SystemdNotifier;
 use crate::kubernetes::cluster::{self, ClusterWatch};
+use crate::load_balancer::attraction::Departure;
 use crate::orchestrator::{Orchestrator, OrchestratorHandle};
 use crate::preflight;
 use crate::process::liveness::ControlHeartbeat;
@@ -79,18 +82,22 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         let _lock = unless_full(lock(&config.runtime, node))?;
         let startup = StartupNote::new(&config.runtime.directory, node);
         let mut cluster = cluster::start(config)?;
+        let bgp = BgpManager::load(config);
         let mut whole = match &mut cluster {
             None => config.clone(),
             Some(cluster) => tokio::select! {
                 biased;
-                () = stop.wait() => return Ok(()),
-                whole = await_cluster(cluster, config, &startup) => whole?,
+                () = stop.wait() => {
+                    bgp.prepare_exit(config, None).await;
+                    return Ok(());
+                }
+                whole = await_cluster(cluster, config, &startup, &bgp) => whole?,
             },
         };
         cluster::adopt_vtep_macs(&mut whole).await?;
         let result = Box::pin(serve(
             &whole,
-            (cluster, install_cni, startup),
+            (cluster, install_cni, startup, bgp),
             &mut stop,
             hang_up,
         ))
@@ -159,7 +166,7 @@ fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
 
 async fn serve(
     config: &Config,
-    (cluster, install_cni, note): (Option<ClusterWatch>, bool, StartupNote),
+    (cluster, install_cni, note, bgp): (Option<ClusterWatch>, bool, StartupNote, BgpManager),
     stop: &mut ShutdownSignals,
     hang_up: Signal,
 ) -> anyhow::Result<()> {
@@ -200,6 +207,7 @@ async fn serve(
     };
     let started = unless_stopped(stop, Box::pin(starting)).await;
     let Ok(Some(agent)) = started else {
+        bgp.prepare_exit(config, None).await;
         let parts = (router, &encryption);
         return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
     };
@@ -212,7 +220,9 @@ async fn serve(
     let (mut orchestrator, changes) =
         Orchestrator::new(desired, control.clone(), others, announcer, found, hang_up)?;
     let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
-    let balancer = l2_announcer::run(handle.clone(), changes.clone(), report);
+    let (departures, departure) = watch::channel(None);
+    let watched = (changes.states(), departure.clone());
+    let balancer = l2_announcer::run(handle.clone(), watched, control.clone(), report);
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
     let nodes = handle.as_ref().map(GossipHandle::nodes);
     let encrypting = encryption.run(changes.states(), nodes, control, &kernel);
@@ -224,7 +234,7 @@ async fn serve(
         gossip: handle,
         services: services.clone(),
         encryption: encryption.clone(),
-        bgp: BgpManager::load(config),
+        bgp,
         health: ProblemList::default(),
         metrics: ProblemList::default(),
         page: ProblemList::default(),
@@ -248,15 +258,14 @@ async fn serve(
     let node_status = report_node_status(cluster, config, handler.clone(), install_cni);
     let stop = async {
         failure = await_exit(stop, &router, node_status, encrypting).await;
-        supervisor.notify("STOPPING=1");
-        handler.bgp.prepare_exit(config).await;
+        announce_exit(&handler, &supervisor, &departures, failure.is_some()).await;
         tokio::join!(dns::fail_over(dns.as_deref()), domains.fail_over());
     };
     // Of these tasks, only the reconciler ever returns.
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
         never = orchestrator.run() => match never {},
-        never = background_tasks(config, &handler, &supervisor) => match never {},
+        never = background_tasks(config, &handler, &supervisor, departure) => match never {},
         never = domains.maintain(&router) => match never {},
         never = balancer => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
@@ -313,6 +322,7 @@ async fn background_tasks(
     config: &Config,
     handler: &ControlHandler,
     supervisor: &SystemdNotifier,
+    departure: watch::Receiver<Option<Departure>>,
 ) -> Infallible {
     let states = handler.orchestrator.states();
     let is_ready = async || {
@@ -321,7 +331,7 @@ async fn background_tasks(
             && not_ready(&handler.troubles().await).is_none()
     };
     tokio::select! {
-        never = handler.bgp.run(states.clone(), handler.agent.clone(), is_ready) => never,
+        never = handler.bgp.run(states.clone(), handler.agent.clone(), departure, is_ready) => never,
         never = nat_offload::run(handler.router.clone()) => never,
         never = node_ports::run(handler.router.clone(), config) => never,
         never = handler.services.run(&handler.router, states, &handler.agent) => never,

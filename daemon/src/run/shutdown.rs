@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use viaduct_agent::{Leftovers, has_fallback};
 use viaduct_config::{Config, OnExit};
@@ -11,10 +12,13 @@ use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
 use viaduct_router::WorkerLiveness;
 
+use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::current_netns;
 use crate::datapath::shared_router::SharedRouter;
 use crate::dns;
 use crate::encryption::EncryptionManager;
+use crate::health::systemd::SystemdNotifier;
+use crate::load_balancer::attraction::{Departure, is_drained};
 use crate::process::panics;
 use crate::services::maps::ServiceMaps;
 use crate::state::checkpoint::Checkpoint;
@@ -24,6 +28,38 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between checks for threads that have panicked.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long routers and other nodes get to take over the load-balancer IPs.
+const HANDOVER_TIME: Duration = Duration::from_millis(500);
+
+/// Announces the exit. Unless the agent only restarts, moves the load balancer's traffic to other
+/// nodes.
+pub(super) async fn announce_exit(
+    handler: &ControlHandler,
+    supervisor: &SystemdNotifier,
+    departures: &watch::Sender<Option<Departure>>,
+    has_failed: bool,
+) {
+    supervisor.notify("STOPPING=1");
+    let state = handler.orchestrator.state();
+    let config = state.desired.config();
+    let announces = config.load_balancer.is_some() || config.bgp.is_some();
+    let node = (state.cluster.as_ref()).and_then(|it| it.cluster.nodes.get(&config.node.name));
+    let departure = if config.slow_path.on_exit == OnExit::Remove
+        || node.is_some_and(|it| it.shutting_down)
+        || (announces && supervisor.is_host_stopping().await)
+    {
+        Some(Departure::Certain)
+    } else {
+        (!has_failed && node.is_some_and(|it| is_drained(it))).then_some(Departure::Possible)
+    };
+    if departure.is_some() && config.load_balancer.is_some() {
+        tracing::info!("handing the load-balancer IPs over to other nodes");
+        departures.send_replace(departure);
+        tokio::time::sleep(HANDOVER_TIME).await;
+    }
+    handler.bgp.prepare_exit(config, departure).await;
+}
 
 /// Waits until a panic has ended a worker or another essential thread, and returns a description of
 /// the failure.

@@ -1,26 +1,31 @@
 //! Allocates the IPs of `LoadBalancer` Services. Announces the IPs for which this node is elected
 //! by ARP and NDP, and exports the IPs that this node can serve to a routing table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use viaduct_agent::{AgentHandle, StatusHandle};
 use viaduct_balancer::{Announcer, AnnouncerRoles};
-use viaduct_config::{Config, LoadBalancerConfig, OnExit};
+use viaduct_config::{BgpConfig, Config, LoadBalancerConfig};
 use viaduct_gossip::GossipHandle;
 use viaduct_kubernetes::LbStatusUpdates;
 use viaduct_model::{Cluster, ObjectName, ObjectRef, Problem};
 use viaduct_netlink::Kernel;
 
+use super::pmtu_relay::PmtuRelay;
+use crate::load_balancer::attraction::{Departure, LocalFacts};
 use crate::load_balancer::{
-    AssignedServices, LiveNodes, ServiceAddresses, allocation, exclusion_problem, live_nodes,
-    node_assignment, service_ref,
+    AssignedServices, BackendTracker, Election, EntryNodes, LiveNodes, NodeBackends,
+    ServiceAddresses, Unannounced, allocation, exclusion_problem, live_nodes, routed_prefixes,
+    service_ref,
 };
-use crate::orchestrator::OrchestratorHandle;
+use crate::orchestrator::StateSnapshot;
 use crate::util::watch::wait_for_change;
 
 /// The interval between checks of the configuration and of the interface on which load-balancer IPs
@@ -44,6 +49,8 @@ pub(crate) struct L2AnnouncerStatus {
     pub(crate) services: usize,
     /// The IPs for which this node answers ARP and NDP requests.
     pub(crate) announced: BTreeSet<IpAddr>,
+    /// The IPs for which this node is not elected, and that are not in its `route_table`.
+    pub(crate) unannounced: Arc<BTreeMap<IpAddr, Unannounced>>,
     /// The Services that have no load-balancer IP, or whose IP violates the rules of the IP pools.
     /// Each entry holds the Service and the reason why it has no valid IP.
     pub(crate) lacking: Vec<(ObjectRef, String)>,
@@ -60,10 +67,14 @@ pub(crate) struct L2AnnouncerStatus {
 /// node is elected as the announcing node.
 pub(crate) async fn run(
     gossip: Option<GossipHandle>,
-    orchestrator: OrchestratorHandle,
+    (mut states, mut departure): (
+        watch::Receiver<StateSnapshot>,
+        watch::Receiver<Option<Departure>>,
+    ),
+    (status, agent): (StatusHandle, AgentHandle),
     report: watch::Sender<Arc<L2AnnouncerStatus>>,
 ) -> Infallible {
-    let mut states = orchestrator.states();
+    let (mut backends, mut routed) = (BackendTracker::default(), None);
     let mut nodes = gossip.map(|it| it.nodes());
     let mut balancer = L2Controller::default();
     let started = Instant::now();
@@ -82,12 +93,20 @@ pub(crate) async fn run(
             });
             let inputs = ElectionInputs {
                 live: live_nodes(config.config(), &cluster_state.cluster, nodes.as_ref()),
+                backends: backends.update(config.config(), &cluster_state),
+                facts: LocalFacts::new(&status.get(), *departure.borrow_and_update()),
+                bgp: config.config().bgp.clone(),
                 cluster: cluster_state.cluster,
                 assigned: state.assigned,
                 balancer: config.config().load_balancer.clone(),
                 joined,
             };
-            let new = balancer.reconcile(config.config(), inputs).await;
+            let new = balancer.reconcile(config.config(), inputs, &states).await;
+            if routed.as_ref() != Some(&balancer.routed) {
+                routed = Some(balancer.routed.clone());
+                // This fails only if the reconciler has exited, and then the agent exits too.
+                let _ = agent.set_routed_prefixes(balancer.routed.clone()).await;
+            }
             report.send_if_modified(|known| {
                 let changed = **known != new;
                 if changed {
@@ -98,6 +117,7 @@ pub(crate) async fn run(
         }
         tokio::select! {
             Ok(()) = states.changed() => sleep(DEBOUNCE).await,
+            Ok(()) = departure.changed() => {}
             () = wait_for_change(nodes.as_mut()) => {}
             () = sleep(RESYNC_INTERVAL) => {}
         }
@@ -110,6 +130,9 @@ struct ElectionInputs {
     cluster: Arc<Cluster>,
     assigned: Arc<AssignedServices>,
     balancer: Option<LoadBalancerConfig>,
+    bgp: Option<BgpConfig>,
+    backends: NodeBackends,
+    facts: LocalFacts,
     live: LiveNodes,
     /// Whether this node has been running long enough to have discovered its peers.
     joined: bool,
@@ -124,6 +147,9 @@ impl ElectionInputs {
             && self.cluster.nodes == other.cluster.nodes
             && self.assigned == other.assigned
             && self.balancer == other.balancer
+            && self.bgp == other.bgp
+            && self.backends == other.backends
+            && self.facts == other.facts
             && self.live == other.live
             && self.joined == other.joined
     }
@@ -137,7 +163,10 @@ struct L2Controller {
     /// The load-balancer IPs that this node allocated most recently. They are used for Services
     /// that have no status yet.
     chosen: ServiceAddresses,
-    reachable: BTreeSet<IpAddr>,
+    exported: BTreeSet<IpAddr>,
+    /// The load-balancer prefixes that routers send to the nodes.
+    routed: Vec<IpNet>,
+    relay: Option<PmtuRelay>,
     /// This node's roles in announcing load-balancer IPs by ARP and NDP. There are no roles if the
     /// `layer2` setting is off.
     roles: AnnouncerRoles,
@@ -147,28 +176,53 @@ struct L2Controller {
 }
 
 impl L2Controller {
-    async fn reconcile(&mut self, config: &Config, inputs: ElectionInputs) -> L2AnnouncerStatus {
+    async fn reconcile(
+        &mut self,
+        config: &Config,
+        inputs: ElectionInputs,
+        states: &watch::Receiver<StateSnapshot>,
+    ) -> L2AnnouncerStatus {
         let mut faults = inputs.assigned.faults.clone();
+        let departs = inputs.facts.departure.is_some();
+        if let Some(announcer) = self.announcer.take_if(|_| departs) {
+            // Dropping the announcer sends the stop notices.
+            self.roles.hands_over = true;
+            announcer.set(self.roles.clone());
+        }
         if !self
             .inputs
             .as_ref()
             .is_some_and(|before| before.is_equivalent(&inputs))
         {
-            self.decide(config, &inputs);
+            let entry_nodes = self.decide(config, &inputs);
+            self.routed = routed_prefixes(config, &inputs.assigned);
+            if self.routed.is_empty() {
+                self.relay = None;
+            } else {
+                let start = || PmtuRelay::start(config, states);
+                self.relay
+                    .get_or_insert_with(start)
+                    .nodes
+                    .send_replace(entry_nodes);
+            }
             self.inputs = Some(inputs);
             self.published = None;
         }
         faults.extend(self.announce(config));
         faults.extend(self.publish(config).await);
-        L2AnnouncerStatus {
-            faults,
-            ..self.outcome.clone()
-        }
+        faults.extend(self.relay.as_ref().and_then(|it| it.fault.clone()));
+        let mut status = self.outcome.clone();
+        status.faults = faults;
+        status
+            .announced
+            .extend(self.announcer.iter().flat_map(Announcer::adopted));
+        status
     }
 
-    fn decide(&mut self, config: &Config, inputs: &ElectionInputs) {
+    /// Allocates the IPs and runs the election. Returns the nodes that can receive each IP.
+    fn decide(&mut self, config: &Config, inputs: &ElectionInputs) -> EntryNodes {
         let Some(balancer) = &inputs.balancer else {
-            return;
+            return EntryNodes::new();
         };
         let (cluster, live) = (&inputs.cluster, &inputs.live);
         let me = &config.node.name;
@@ -195,44 +249,54 @@ impl L2Controller {
             lacking.filter_map(|(name, why)| Some((service_ref(&name, find_service(&name)?), why)));
         let lacking = lacking.collect();
         // The node announces exactly the addresses that it serves.
-        let services = inputs.assigned.services.iter();
-        let addresses: ServiceAddresses = services
-            .filter(|(_, it)| it.balancing.is_some())
-            .map(|(name, it)| (name.clone(), it.balanced.clone()))
-            .collect();
-        let share = node_assignment(cluster, &addresses, live, me);
+        let election = Election {
+            config: balancer,
+            cluster,
+            live,
+            me,
+            facts: inputs.facts,
+            backends: &inputs.backends,
+        };
+        let mut share = election.run(&inputs.assigned.services);
+        let services = || {
+            let all = inputs.assigned.services.iter();
+            all.filter(|(_, it)| it.balancing.is_some() && !it.balanced.is_empty())
+        };
         let is_routed = balancer.route_table.is_some() || config.bgp.is_some();
         let announces = inputs.joined && (balancer.layer2 || is_routed);
-        let unannounced = share.unannounced.iter().filter(|_| announces);
-        let problems = unannounced
-            .filter_map(|name| Some(exclusion_problem(name, find_service(name)?)))
+        let problems = services()
+            .filter(|(_, it)| announces && it.balanced.iter().any(|ip| share.excluded.contains(ip)))
+            .map(|(name, it)| exclusion_problem(name, it))
             .collect();
-        self.roles = AnnouncerRoles::default();
-        if balancer.layer2 {
-            self.roles.standby = share.standby;
-            self.roles.reachable.clone_from(&share.reachable);
-            if inputs.joined {
-                self.roles.elected = share.elected;
-                self.roles.inherited = share.inherited;
-            }
+        (self.roles, self.exported) = (share.roles, share.exported);
+        if !balancer.layer2 || inputs.facts.departure.is_some() {
+            self.roles = AnnouncerRoles::default();
+        } else if !inputs.joined {
+            self.roles.elected.clear();
+            self.roles.inherited.clear();
         }
-        self.reachable = share.reachable;
+        share.reasons.retain(|ip, _| {
+            let is_exported = balancer.route_table.is_some() && self.exported.contains(ip);
+            !is_exported && !self.roles.elected.contains(ip)
+        });
         self.outcome = L2AnnouncerStatus {
-            services: addresses.values().filter(|has| !has.is_empty()).count(),
+            services: services().count(),
+            unannounced: Arc::new(share.reasons),
             announced: self.roles.elected.clone(),
             lacking,
             problems,
             faults: Vec::new(),
             balanced: statuses,
         };
+        share.entry_nodes
     }
 
     /// Announces the load-balancer IPs for which this node is elected as the announcing node.
     /// Returns the error message if that fails.
     fn announce(&mut self, config: &Config) -> Option<String> {
-        self.roles.forwards_after_exit = config.slow_path.on_exit != OnExit::Remove;
         let here = &self.roles.elected;
-        if self.announcer.is_none() && !(here.is_empty() && self.roles.standby.is_empty()) {
+        let roles = [here, &self.roles.standby, &self.roles.next_in_line];
+        if self.announcer.is_none() && roles.iter().any(|it| !it.is_empty()) {
             match Announcer::start(config.underlay.interface.clone()) {
                 Ok(announcer) => self.announcer = Some(announcer),
                 Err(error) => {
@@ -258,7 +322,7 @@ impl L2Controller {
                 None => Kernel::open()?,
             };
             let kernel = self.kernel.insert(kernel);
-            kernel.export_routes(table, &self.reachable).await
+            kernel.export_routes(table, &self.exported).await
         };
         match published.await {
             Ok(_) => {

@@ -7,5 +7,6 @@ mod load_backoff;
 pub(crate) mod maps;
 pub(crate) mod nat_offload;
 pub(crate) mod node_ports;
+mod pmtu_relay;
 mod socket_lb;
 mod socket_lb_pods;

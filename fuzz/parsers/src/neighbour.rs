@@ -51,7 +51,8 @@ fn check_frame(frame: &[u8]) -> bool {
         assert_eq!((reply.requested_ip, reply.is_stopping), (None, false));
     }
     if let Some(ip) = message.claimed_ip {
-        let notice = parse_frame(&stop_notice(ip, OWN)).expect("a valid notice");
+        let notice = parse_frame(&stop_notice(ip, OWN, true)).expect("a valid notice");
+        assert!(notice.hands_over);
         assert_eq!((notice.claimed_ip, notice.is_stopping), (Some(ip), true));
     }
     true

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use ipnet::IpNet;
 use tokio::sync::{mpsc, oneshot};
 use viaduct_ir::DnsFallbacks;
 use viaduct_policy::ruleset::PolicyRuleset;
@@ -29,6 +30,8 @@ pub(super) enum AgentRequest {
     /// Replaces the fallback DNS servers, which receive queries while the agent's own DNS server is
     /// down.
     DnsFallbacks(DnsFallbacks),
+    /// Replaces the load-balancer prefixes that routers send to the nodes.
+    RoutedPrefixes(Vec<IpNet>),
     /// Rebuilds the nftables table.
     SyncRules,
 }
@@ -74,6 +77,16 @@ impl AgentHandle {
     /// Returns [`AgentError::Stopped`] if the agent has stopped.
     pub async fn set_dns_fallbacks(&self, fallbacks: DnsFallbacks) -> Result<(), AgentError> {
         let sent = self.0.send(AgentRequest::DnsFallbacks(fallbacks)).await;
+        sent.map_err(|_| AgentError::Stopped)
+    }
+
+    /// Replaces the load-balancer prefixes that routers send to the nodes, asynchronously.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AgentError::Stopped`] if the agent has stopped.
+    pub async fn set_routed_prefixes(&self, prefixes: Vec<IpNet>) -> Result<(), AgentError> {
+        let sent = self.0.send(AgentRequest::RoutedPrefixes(prefixes)).await;
         sent.map_err(|_| AgentError::Stopped)
     }
 
@@ -129,6 +142,17 @@ impl<D: DataPlane> Agent<D> {
                     fallback.dns = fallbacks;
                     self.fallback_sync_at = Some(now);
                     self.reconcile_once().await;
+                }
+                return;
+            }
+            AgentRequest::RoutedPrefixes(new) => {
+                if let Some(fallback) = self
+                    .fallback
+                    .as_mut()
+                    .filter(|it| it.routed_prefixes != new)
+                {
+                    fallback.routed_prefixes = new;
+                    self.fallback_sync_at = Some(now);
                 }
                 return;
             }

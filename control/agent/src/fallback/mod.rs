@@ -95,6 +95,8 @@ pub(crate) struct Fallback {
     policies: Option<Arc<PolicyRuleset>>,
     /// The servers that replace the agent's DNS server while it is down.
     pub(crate) dns: DnsFallbacks,
+    /// The load-balancer prefixes that routers send to the nodes.
+    pub(crate) routed_prefixes: Vec<IpNet>,
     /// Whether the kernel lacks support for conntrack zones. If so, the nftables rules for DNS must
     /// not use zones.
     lacks_zones: bool,
@@ -149,6 +151,7 @@ impl Fallback {
             stale_conntrack,
             policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
+            routed_prefixes: options.routed_prefixes.clone(),
             lacks_zones: false,
             owners: AddressOwners::default(),
             tracked_flows: None,

@@ -189,6 +189,7 @@ impl Fallback {
                 services: self.services.as_ref().map(|it| &it.table),
                 policies: self.policies.as_deref(),
                 dns: Some(&self.dns),
+                routed_prefixes: &self.routed_prefixes,
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
                 has_flowtable: self.has_flowtable(),

@@ -78,6 +78,8 @@ pub struct FallbackOptions {
     pub dns: bool,
     /// The initial servers that replace this node's DNS server while it is down.
     pub dns_fallbacks: DnsFallbacks,
+    /// The load-balancer prefixes that routers send to the nodes.
+    pub routed_prefixes: Vec<IpNet>,
     /// The addresses of the domain names in network policies.
     pub learned_addresses: viaduct_nftables::LiveSets,
     /// The initial network policy rules, or `None` if policies are not enforced.

@@ -41,6 +41,7 @@ impl<D: DataPlane> Reconciler<D> {
                 mtu: self.options.underlay.vxlan_mtu(it.mtu),
             }),
             underlay_problem: self.underlay.state().err().map(ToString::to_string),
+            underlay_lost: self.underlay.lost,
             underlay_mend: self.underlay.state().err().map(|it| it.remedy(name)),
             slow_path: self.fallback.clone(),
             shaping: self.shaping.clone(),

@@ -26,6 +26,8 @@ pub(crate) struct UnderlayInterface {
     /// attached to it.
     link: TrackedLink,
     state: Result<Underlay, UnresolvedReason>,
+    /// Since when the interface has had no carrier or no address.
+    pub(super) lost: Option<Instant>,
     /// The backoff for attaching the underlay.
     backoff: InterfaceBackoff,
 }
@@ -38,6 +40,7 @@ impl UnderlayInterface {
             mac: None,
             link: TrackedLink::default(),
             state: Err(UnresolvedReason::UnderlayNotAttached(why.into())),
+            lost: None,
             backoff: InterfaceBackoff::default(),
         }
     }
@@ -138,6 +141,15 @@ impl<D: DataPlane> Reconciler<D> {
             self.underlay.link.track(link, &self.options.underlay.name);
         }
         let underlay = self.reconcile_underlay(observed, now);
+        let is_lost = !observed.link.as_ref().is_some_and(|it| it.carrier)
+            || matches!(
+                underlay,
+                Err(UnresolvedReason::NoAddress(_) | UnresolvedReason::AddressesGone(_))
+            );
+        if is_lost != self.underlay.lost.is_some() {
+            self.underlay.lost = is_lost.then_some(now);
+            self.status_stale = true;
+        }
         self.set_underlay(underlay, now);
     }
 

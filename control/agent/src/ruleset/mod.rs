@@ -21,6 +21,7 @@ mod shared_hooks;
 mod source_grants;
 mod source_nat;
 mod unshaped;
+mod unused_ports;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -65,6 +66,8 @@ pub(crate) struct ClusterRules<'a> {
     /// All chains and sets of network policies.
     pub(crate) policies: Option<&'a PolicyRuleset>,
     pub(crate) dns: Option<&'a DnsFallbacks>,
+    /// The load-balancer prefixes that routers send to the nodes.
+    pub(crate) routed_prefixes: &'a [IpNet],
     /// Whether the kernel has no conntrack zones.
     pub(crate) lacks_zones: bool,
     /// Whether forwarded pod traffic is marked for the host's firewall.
@@ -107,6 +110,11 @@ pub(crate) fn build_table(
     node_clients::fill(&mut table, options, &overlay, devices.overlay_mtu);
     unshaped::fill(&mut table, devices.unshaped);
     host_ports::fill(&mut table, options);
+    unused_ports::fill(
+        &mut table,
+        cluster_rules.routed_prefixes,
+        &network.pod_prefixes,
+    );
     if fallback.is_some_and(|it| it.dns) {
         dns::fill(&mut table, network, nodes);
         dns::fill_fallback(

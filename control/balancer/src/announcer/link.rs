@@ -1,5 +1,6 @@
 //! The ARP and NDP responder for one interface, built on `AF_PACKET` sockets.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::net::IpAddr;
@@ -100,6 +101,7 @@ impl LinkResponder {
     pub(super) async fn serve(
         &mut self,
         wanted: &mut watch::Receiver<AnnouncerRoles>,
+        adopted: &watch::Sender<BTreeSet<IpAddr>>,
     ) -> io::Result<()> {
         let mut look = interval(LINK_CHECK_INTERVAL);
         self.schedule
@@ -107,6 +109,9 @@ impl LinkResponder {
         let mut stop_at: Option<Instant> = None;
         let (mut arp, mut ndp) = ([0; BUFFER_LEN], [0; BUFFER_LEN]);
         loop {
+            if *adopted.borrow() != self.schedule.adopted {
+                adopted.send_replace(self.schedule.adopted.clone());
+            }
             tokio::select! {
                 changed = wanted.changed(), if stop_at.is_none() => {
                     if changed.is_ok() {
@@ -157,7 +162,7 @@ impl LinkResponder {
         }
         if let Some(address) = message.claimed_ip.filter(|_| message.sender_mac != own) {
             self.schedule.note_claim(address, now);
-            if message.is_stopping {
+            if message.is_stopping && !(message.hands_over && self.schedule.adopt(address, now)) {
                 self.schedule.note_stop(address, message.sender_mac, now);
             }
         }
@@ -183,8 +188,8 @@ impl LinkResponder {
     }
 
     async fn send_stop_notices(&self) {
-        for address in self.schedule.needing_stand_in() {
-            let frame = stop_notice(address, self.identity.mac);
+        for (address, hands_over) in self.schedule.stop_notices() {
+            let frame = stop_notice(address, self.identity.mac, hands_over);
             self.send(address, &frame).await;
         }
     }

@@ -7,6 +7,9 @@
 //! - Gossip soon elects another node. That node stands in too, for as long as the stopped node's
 //!   kernel answers its probes.
 //! - A node that loses the election for an IP keeps answering until the new node announces it.
+//!
+//! If the host may go down, the stop notice asks for a handover. The next node in the election then
+//! adopts the IP at once, and announces it until another node claims it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,9 +62,10 @@ pub struct AnnouncerRoles {
     pub inherited: BTreeMap<IpAddr, IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub reachable: BTreeSet<IpAddr>,
-    /// Whether the node keeps forwarding traffic after its agent exits. If `false`, the stopping
-    /// agent does not ask other nodes to answer ARP and NDP requests on its behalf.
-    pub forwards_after_exit: bool,
+    /// The IPs for which this node would be elected without the announcing node.
+    pub next_in_line: BTreeSet<IpAddr>,
+    /// Whether the agent is stopping, and other nodes should take its IPs over.
+    pub hands_over: bool,
 }
 
 /// The IPs for which this node answers ARP and NDP requests, and the time at which each IP is next
@@ -75,6 +79,8 @@ pub(super) struct AnnouncementSchedule {
     /// The IPs whose last announcement was a stop notice.
     stopped: BTreeMap<IpAddr, StoppedAgent>,
     next_probe: Option<Instant>,
+    /// The IPs that the elected node has handed over to this one.
+    pub(super) adopted: BTreeSet<IpAddr>,
 }
 
 struct StoppedAgent {
@@ -116,6 +122,18 @@ struct AnnouncedAddress {
     _group: Option<Socket>,
 }
 
+impl AnnouncedAddress {
+    fn new(address: IpAddr, interface: u32, now: Instant) -> Self {
+        Self {
+            count: 0,
+            next: Some(now),
+            last: now,
+            is_claimed: false,
+            _group: join_solicited_group(address, interface),
+        }
+    }
+}
+
 impl AnnouncementSchedule {
     /// Creates an empty schedule for the interface with this ifindex and MAC.
     pub(super) fn new(interface: u32, mac: Mac) -> Self {
@@ -127,6 +145,7 @@ impl AnnouncementSchedule {
             temporary: BTreeMap::new(),
             stopped: BTreeMap::new(),
             next_probe: None,
+            adopted: BTreeSet::new(),
         }
     }
 
@@ -134,7 +153,10 @@ impl AnnouncementSchedule {
     /// immediate announcement of each IP that this node is newly elected for.
     pub(super) fn set(&mut self, roles: &AnnouncerRoles, now: Instant) {
         self.roles.clone_from(roles);
-        let roles = &self.defer_inherited(now);
+        self.adopted
+            .retain(|it| roles.reachable.contains(it) && !roles.elected.contains(it));
+        let mut roles = self.defer_inherited(now);
+        roles.elected.extend(&self.adopted);
         let (interface, own) = (self.interface, self.mac);
         let lost = (self.announced.iter())
             .filter(|(address, it)| !roles.elected.contains(*address) && !it.is_claimed);
@@ -149,15 +171,8 @@ impl AnnouncementSchedule {
         self.announced
             .retain(|address, _| roles.elected.contains(address));
         for address in &roles.elected {
-            self.announced
-                .entry(*address)
-                .or_insert_with(|| AnnouncedAddress {
-                    count: 0,
-                    next: Some(now),
-                    last: now,
-                    is_claimed: false,
-                    _group: join_solicited_group(*address, interface),
-                });
+            let new = || AnnouncedAddress::new(*address, interface, now);
+            self.announced.entry(*address).or_insert_with(new);
         }
         self.temporary.retain(|address, it| {
             let stands_in = it.mac != own && roles.standby.contains(address);
@@ -210,11 +225,20 @@ impl AnnouncementSchedule {
         }
     }
 
-    /// Returns the IPs for which a standby node should answer ARP and NDP requests when this agent
-    /// stops.
-    pub(super) fn needing_stand_in(&self) -> impl Iterator<Item = IpAddr> {
-        let announced = self.announced.keys().copied();
-        announced.filter(move |_| self.roles.forwards_after_exit)
+    /// Returns the IPs that need a stop notice, each with whether it asks for a handover.
+    pub(super) fn stop_notices(&self) -> impl Iterator<Item = (IpAddr, bool)> {
+        self.announced.keys().map(|it| (*it, self.roles.hands_over))
+    }
+
+    /// Handles a request for a handover. Returns whether this node adopts `address`.
+    pub(super) fn adopt(&mut self, address: IpAddr, now: Instant) -> bool {
+        let adopts = self.roles.next_in_line.contains(&address) && !self.roles.hands_over;
+        if adopts {
+            self.adopted.insert(address);
+            let new = AnnouncedAddress::new(address, self.interface, now);
+            self.announced.insert(address, new);
+        }
+        adopts
     }
 
     /// Returns the MAC with which to answer an ARP or NDP request for `address`. Returns `None` if
@@ -283,6 +307,9 @@ impl AnnouncementSchedule {
     pub(super) fn note_claim(&mut self, address: IpAddr, now: Instant) {
         self.temporary.remove(&address);
         self.stopped.remove(&address);
+        if self.adopted.remove(&address) || self.roles.hands_over {
+            self.announced.remove(&address);
+        }
         if let Some(it) = self.announced.get_mut(&address) {
             it.is_claimed = true;
             it.next.get_or_insert((it.last + DEFEND_INTERVAL).max(now));
@@ -322,7 +349,8 @@ mod tests {
             standby: set(standby),
             inherited: BTreeMap::new(),
             reachable: set(reachable),
-            forwards_after_exit: true,
+            next_in_line: set(standby && reachable),
+            hands_over: false,
         }
     }
 
@@ -380,14 +408,16 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stops_forwarding_needs_no_stand_in() {
-        let mut schedule = AnnouncementSchedule::new(1, OWN);
-        let mut elected = roles([true, false, true]);
-        schedule.set(&elected, Instant::now());
-        assert_eq!(schedule.needing_stand_in().count(), 1);
-        elected.forwards_after_exit = false;
-        schedule.set(&elected, Instant::now());
-        assert_eq!(schedule.needing_stand_in().count(), 0);
+    fn the_next_node_adopts_an_ip_until_a_claim() {
+        let (mut schedule, now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
+        schedule.set(&roles([false, false, true]), now);
+        assert!(!schedule.adopt(ip(), now));
+        schedule.set(&roles([false, true, true]), now);
+        assert!(schedule.adopt(ip(), now));
+        schedule.set(&roles([false, false, true]), now);
+        assert_eq!(schedule.take_due(now), [ip()]);
+        schedule.note_claim(ip(), now);
+        assert_eq!(schedule.resolve(ip(), now), None);
     }
 
     #[test]

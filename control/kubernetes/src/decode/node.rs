@@ -10,6 +10,9 @@ use super::{StoredKind, cluster_scoped_name, metadata};
 /// The taint of a node that the cluster autoscaler is about to remove.
 const SCALE_DOWN_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
+/// Part of the `Ready` condition's message during the kubelet's graceful node shutdown.
+const SHUTDOWN_MESSAGE: &str = "node is shutting down";
+
 /// The label that holds a node's zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
@@ -58,6 +61,7 @@ struct NodeStatus {
 struct Condition {
     r#type: String,
     status: String,
+    message: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -120,6 +124,7 @@ impl StoredKind for NodeObject {
         let condition = |name| conditions.iter().find(|it| it.r#type == name);
         let network = condition(NETWORK_UNAVAILABLE);
         let ready = condition("Ready").map(|it| it.status == "True");
+        let message = condition("Ready").and_then(|it| it.message.as_deref());
         let labels = labels.unwrap_or_default();
         Node {
             created: u64::try_from(created).unwrap_or(0),
@@ -130,6 +135,7 @@ impl StoredKind for NodeObject {
             leaving: deletion_timestamp.is_some()
                 || (spec.taints.iter().flatten()).any(|it| it.key == SCALE_DOWN_TAINT),
             unschedulable: spec.unschedulable == Some(true),
+            shutting_down: message.is_some_and(|it| it.contains(SHUTDOWN_MESSAGE)),
             network: network.map(|it| it.status == "False"),
             ready,
             excluded: labels.contains_key(EXCLUDE_FROM_LB_LABEL),

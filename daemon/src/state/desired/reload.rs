@@ -48,6 +48,7 @@ fn without_reloadable(config: &Config) -> Config {
         balancer.pools.clear();
         balancer.layer2 = false;
         balancer.ignore_exclude_label = false;
+        balancer.on_cordon = viaduct_config::OnCordon::default();
         balancer.route_table = None;
     }
     if let Some(encryption) = &mut config.encryption {
