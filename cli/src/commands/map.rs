@@ -53,6 +53,9 @@ pub(super) struct MapArgs {
     /// Show only connections that mention this text
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
+    /// Hide these workloads or external peers, and their connections
+    #[arg(long, value_name = "[NAMESPACE/]NAME", value_delimiter = ',')]
+    hide: Vec<String>,
     /// Show only connections with a packet in this period, such as 30m or 7d
     #[arg(long, value_name = "AGE", default_value = "24h", value_parser = parse_age)]
     pub(super) since: u64,
@@ -122,6 +125,7 @@ impl MapArgs {
             namespaces: self.namespace.clone(),
             verdicts: self.verdict.clone(),
             text: self.search.clone().unwrap_or_default(),
+            hidden: self.hide.clone(),
         };
         let mut seen = Observations::default();
         if let Some(format) = self.output {
@@ -136,6 +140,11 @@ impl MapArgs {
                     graph
                         .warnings
                         .push(format!("No connection has an end in the namespace {name}."));
+                }
+            }
+            for name in &self.hide {
+                if !graph.peers.iter().any(|it| it.is_named(name)) {
+                    graph.warnings.push(format!("No peer is named {name}."));
                 }
             }
             match format {

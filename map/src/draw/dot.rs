@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::scene::{Scene, Subject};
+use super::scene::Scene;
 use super::text;
 use crate::graph::{Graph, Verdict};
 
@@ -19,21 +19,8 @@ const LEGEND: &str =
 pub(super) fn document(graph: &Graph, scene: &Scene<'_>) -> String {
     let mut frames = BTreeMap::<_, String>::new();
     for (id, card) in &scene.cards {
-        let mut lines = card.label().to_vec();
-        if card.hidden >= Verdict::Audited {
-            lines.push(format!("has {} connections", text::verdict(card.hidden)));
-        }
-        let borders = if matches!(card.subject, Subject::Peer(_)) {
-            1
-        } else {
-            2
-        };
         let nodes = frames.entry(card.frame.title()).or_default();
-        let _ = writeln!(
-            nodes,
-            "    n{id} [label={}, peripheries={borders}];",
-            quote(&lines, "\\n")
-        );
+        let _ = writeln!(nodes, "    n{id} [label={}];", quote(&card.label(), "\\n"));
     }
     let mut dot = HEADER.to_owned();
     for (index, (title, nodes)) in frames.into_iter().enumerate() {

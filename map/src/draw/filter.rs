@@ -1,4 +1,4 @@
-//! Selects links by namespace, verdict and text.
+//! Selects links by namespace, verdict, text and peer.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -15,6 +15,8 @@ pub struct Filter {
     pub verdicts: Vec<Verdict>,
     /// Each word occurs in a peer's `namespace/name`, the port or a policy. Case is ignored.
     pub text: String,
+    /// Neither end has one of these names. See [`Peer::is_named`].
+    pub hidden: Vec<String>,
 }
 
 /// A link with its client and server.
@@ -45,6 +47,25 @@ impl Filter {
         flows
     }
 
+    /// Returns the sentences that explain an empty selection, and name the hidden peers.
+    pub(super) fn notes(&self, selected: &[Flow<'_>]) -> Vec<String> {
+        let empty = if *self == Self::default() {
+            "No connections were recorded."
+        } else {
+            "No connections match the filter."
+        };
+        let mut notes = Vec::from_iter(selected.is_empty().then(|| empty.to_owned()));
+        if !self.hidden.is_empty() {
+            let names = text::printable(&self.hidden.join(", "));
+            notes.push(format!("Hidden: {names}."));
+        }
+        notes
+    }
+
+    fn hides(&self, peer: &Peer) -> bool {
+        self.hidden.iter().any(|it| peer.is_named(it))
+    }
+
     /// Returns whether the filter lists the peer's namespace.
     pub(super) fn lists(&self, peer: &Peer) -> bool {
         (peer.namespace.as_ref()).is_some_and(|it| self.namespaces.contains(it))
@@ -69,6 +90,7 @@ impl Filter {
             };
             let matches = (self.verdicts.is_empty() || self.verdicts.contains(&link.verdict))
                 && (self.namespaces.is_empty() || ends.iter().any(|it| self.lists(it)))
+                && !ends.iter().any(|it| self.hides(it))
                 && (words.is_empty() || has_words());
             matches.then_some(Flow { link, ends })
         })

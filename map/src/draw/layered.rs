@@ -1,6 +1,6 @@
-//! Lays out a whole scene with dagre: in layers, from clients on the left to servers on the right.
+//! Lays out a small scene with dagre: in layers, from clients on the left to servers on the right.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use dagre::graph::{Graph, GraphOptions};
@@ -9,11 +9,8 @@ use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};
 
 use super::geometry::{Point, Rect, crosses};
 use super::layout::{LOOP_HEIGHT, Layout, Route, card_size, frame_around, label_size};
-use super::scene::{Arrow, CROWDED, Id, Scene, id};
-use crate::graph::Verdict;
+use super::scene::{Arrow, Id, Scene, id};
 
-/// The number of denials that a crowded picture labels.
-const CROWDED_LABELS: usize = 8;
 /// Dagre's result depends on the order of its input. A small scene is laid out in several orders,
 /// until about this many boxes and arrows have been placed.
 const EFFORT: usize = 160;
@@ -24,7 +21,6 @@ struct Edge<'a> {
     arrow: &'a Arrow<'a>,
     /// The left and the right box.
     ends: [Id; 2],
-    labelled: bool,
 }
 
 /// Positions everything but loops. Returns `None` if the scene is empty or dagre fails.
@@ -57,8 +53,6 @@ fn edges<'a>(scene: &'a Scene<'a>) -> Vec<Edge<'a>> {
         .iter()
         .filter(|it| it.ends[0] != it.ends[1])
         .collect();
-    let denials = arrows.iter().filter(|it| it.verdict >= Verdict::Audited);
-    let denials: HashSet<_> = denials.take(CROWDED_LABELS).map(|it| it.id).collect();
     arrows.sort_by_key(|it| (it.verdict, it.id));
     let mut order = Vec::new();
     let edge = |arrow: &'a Arrow<'a>| {
@@ -70,11 +64,7 @@ fn edges<'a>(scene: &'a Scene<'a>) -> Vec<Edge<'a>> {
         } else {
             order.push(pair);
         }
-        Edge {
-            arrow,
-            ends,
-            labelled: scene.arrows.len() <= CROWDED || denials.contains(&arrow.id),
-        }
+        Edge { arrow, ends }
     };
     arrows.into_iter().map(edge).collect()
 }
@@ -95,16 +85,15 @@ fn attempt(
 ) -> Option<Layout> {
     // Frames add layers of their own, and their titles need room.
     let has_frames = scene.cards.values().any(|it| it.frame.title().is_some());
-    let (nodesep, edgesep, ranksep) = match (has_frames, scene.arrows.len() > CROWDED) {
-        (true, false) => (24.0, 22.0, 40.0),
-        (true, true) => (24.0, 12.0, 40.0),
-        (false, false) => (36.0, 22.0, 80.0),
-        (false, true) => (18.0, 3.0, 56.0),
+    let (nodesep, ranksep) = if has_frames {
+        (24.0, 40.0)
+    } else {
+        (36.0, 80.0)
     };
     let options = LayoutOptions {
         rankdir: RankDir::LR,
         nodesep,
-        edgesep,
+        edgesep: 22.0,
         ranksep,
         ..LayoutOptions::default()
     };
@@ -134,12 +123,7 @@ fn attempt(
                 .or_insert(frame);
         }
     }
-    for &Edge {
-        arrow,
-        ends,
-        labelled,
-    } in edges
-    {
+    for &Edge { arrow, ends } in edges {
         let [left, right] = ends.map(|it| it.to_string());
         let edge = graph.edge(&left, &right, Some(&arrow.id.to_string()))?;
         let mut points: Vec<_> = edge
@@ -152,7 +136,7 @@ fn attempt(
         }
         let label = Rect::new((edge.x? * stretch, edge.y?), label_size(arrow));
         let [from, to] = arrow.ends.map(|it| scene.cards[&it].frame.title());
-        if let Some(title) = from.filter(|_| labelled && from == to) {
+        if let Some(title) = from.filter(|_| from == to) {
             let frame = frames.get_mut(title)?;
             *frame = frame.union(label.grow(8.0));
         }
@@ -161,7 +145,7 @@ fn attempt(
             Route {
                 points,
                 label,
-                labelled,
+                labelled: true,
             },
         );
     }
@@ -217,17 +201,8 @@ fn input(scene: &Scene<'_>, edges: &[Edge<'_>], seed: usize) -> Graph<NodeLabel,
             islands.entry(card.frame).or_default().push(island);
         }
     }
-    for &Edge {
-        arrow,
-        ends,
-        labelled,
-    } in edges
-    {
-        let (width, height) = if labelled {
-            label_size(arrow)
-        } else {
-            (24.0, 1.0)
-        };
+    for &Edge { arrow, ends } in edges {
+        let (width, height) = label_size(arrow);
         let edge = EdgeLabel {
             width,
             height,
@@ -301,26 +276,20 @@ fn smooth(route: &mut Route, obstacles: &[Rect]) {
         points.extend([(x - half, y), (x + half, y)]);
     }
     points.push(end);
-    if route.labelled {
-        let (entry, exit) = (route.label.side(-sign), route.label.side(sign));
-        let before = points
-            .iter()
-            .copied()
-            .filter(|it| sign * it.0 < sign * entry.0);
-        let after = points
-            .iter()
-            .copied()
-            .filter(|it| sign * it.0 > sign * exit.0);
-        route.points = shortcut(&before.chain([entry]).collect::<Vec<_>>(), obstacles);
-        route.points.extend(shortcut(
-            &[exit].into_iter().chain(after).collect::<Vec<_>>(),
-            obstacles,
-        ));
-    } else {
-        route.points = shortcut(&points, obstacles);
-        let [a, b] = [1, 0].map(|back| route.points[route.points.len() / 2 - back]);
-        (route.label.x, route.label.y) = (a.0.midpoint(b.0), a.1.midpoint(b.1));
-    }
+    let (entry, exit) = (route.label.side(-sign), route.label.side(sign));
+    let before = points
+        .iter()
+        .copied()
+        .filter(|it| sign * it.0 < sign * entry.0);
+    let after = points
+        .iter()
+        .copied()
+        .filter(|it| sign * it.0 > sign * exit.0);
+    route.points = shortcut(&before.chain([entry]).collect::<Vec<_>>(), obstacles);
+    route.points.extend(shortcut(
+        &[exit].into_iter().chain(after).collect::<Vec<_>>(),
+        obstacles,
+    ));
 }
 
 fn shortcut(points: &[Point], obstacles: &[Rect]) -> Vec<Point> {

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 
 use super::geometry::{Point, Rect, around, crosses};
-use super::scene::{Arrow, CROWDED, Card, Id, Scene};
+use super::scene::{Arrow, Card, Id, Scene};
 use super::text;
 use crate::graph::Verdict;
 
 /// The room above a box for an arrow to itself.
 pub(super) const LOOP_HEIGHT: f64 = 50.0;
+/// The distance between the lines of a long name.
+pub(super) const LINE_HEIGHT: f64 = 16.0;
 /// The number of boxes, and of arrows, that keep their position while they are absent.
 const MAX_ABSENT: usize = 32;
 
@@ -29,11 +31,25 @@ pub(crate) struct Layout {
     pub(super) routes: BTreeMap<Id, Route>,
 }
 
+/// Returns the size that a box needs for its own text.
+pub(super) fn name_size(card: &Card<'_>) -> (f64, f64) {
+    let [title, subtitle] = card.label();
+    let (mut width, mut height) = (text::width(&text::short(&subtitle), 11.0), 30.0);
+    for line in text::name_lines(&title) {
+        width = width.max(text::bold_width(&line, 15.0));
+        height += LINE_HEIGHT;
+    }
+    ((width + 16.0).max(100.0), height)
+}
+
+pub(super) fn title_width(frame: Option<&str>) -> f64 {
+    text::bold_width(&text::printable(frame.unwrap_or_default()), 13.0)
+}
+
+/// Returns the size of a box that is also wide enough for the title of its frame.
 pub(super) fn card_size(card: &Card<'_>) -> (f64, f64) {
-    let [title, subtitle] = card.label().map(|it| text::short(&it));
-    let frame = text::width(&text::short(card.frame.title().unwrap_or_default()), 13.0);
-    let text = text::width(&title, 15.0).max(text::width(&subtitle, 11.0));
-    ((text + 26.0).max(frame).max(100.0), 46.0)
+    let (width, height) = name_size(card);
+    (width.max(title_width(card.frame.title())), height)
 }
 
 pub(super) fn label_size(arrow: &Arrow<'_>) -> (f64, f64) {
@@ -73,8 +89,7 @@ impl Layout {
         for arrow in &scene.arrows {
             if !self.routes.contains_key(&arrow.id) {
                 let mut route = self.route(arrow);
-                route.labelled &=
-                    scene.arrows.len() <= CROWDED || arrow.verdict >= Verdict::Audited;
+                route.labelled &= !scene.is_crowded() || arrow.verdict >= Verdict::Audited;
                 self.routes.insert(arrow.id, route);
             }
         }

@@ -1,11 +1,14 @@
 //! Draws a [`Graph`], without I/O.
 //!
-//! [`Filter`] selects links, `scene` folds them into a bounded number of boxes and arrows, `layout`
-//! positions those, and `svg` writes them. The file and the live page share all four steps.
+//! [`Filter`] selects links, and `folding` turns them into a `scene` with a bounded number of boxes
+//! and arrows. `layered` or `grid` positions those, and `svg` writes them. The SVG file and the
+//! live page share all four steps.
 
 mod dot;
 mod filter;
+pub(crate) mod folding;
 mod geometry;
+mod grid;
 mod layered;
 pub(crate) mod layout;
 pub(crate) mod scene;
@@ -14,12 +17,16 @@ pub(crate) mod text;
 
 pub use self::filter::Filter;
 pub(crate) use self::filter::Flow;
+use self::folding::Folding;
 use self::layout::Layout;
-use self::scene::{Folding, Scene};
+use self::scene::Scene;
 use crate::graph::Graph;
 
 impl Layout {
     pub(crate) fn new(scene: &Scene<'_>) -> Self {
+        if scene.is_crowded() {
+            return grid::layout(scene);
+        }
         let mut layout = layered::layout(scene).unwrap_or_default();
         layout.extend(scene);
         layout
@@ -32,10 +39,8 @@ pub fn svg(graph: &Graph, filter: &Filter) -> String {
     svg::document(graph, &scene, &Layout::new(&scene))
 }
 
-/// Returns the same boxes and arrows as [`svg()`], in Graphviz's DOT language.
+/// Returns every matching link and its peers, in Graphviz's DOT language.
 pub fn dot(graph: &Graph, filter: &Filter) -> String {
-    dot::document(
-        graph,
-        &Folding::default().scene(&filter.select(graph), filter),
-    )
+    let flows = filter.select(graph);
+    dot::document(graph, &Scene::unfolded(&flows, filter.notes(&flows)))
 }

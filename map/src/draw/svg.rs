@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::geometry::{Point, Rect, path};
-use super::layout::{Layout, Route, label_size};
+use super::layout::{LINE_HEIGHT, Layout, Route, label_size};
 use super::scene::{Arrow, Card, Frame, Id, Scene, Subject};
 use super::text;
 use crate::graph::{Graph, Verdict};
@@ -81,11 +81,7 @@ fn elements(scene: &Scene<'_>, layout: &Layout) -> String {
             .keys()
             .any(|id| layout.cards[id].overlaps(*frame))
         {
-            let title = caption(
-                "heading",
-                (frame.left() + 13.0, frame.top() + 19.0),
-                &text::short(title),
-            );
+            let title = caption("heading", (frame.left() + 13.0, frame.top() + 19.0), title);
             let _ = writeln!(svg, "{}{title}", rect("frame", *frame, 12));
         }
     }
@@ -126,12 +122,16 @@ fn card(id: Id, card: &Card<'_>, at: Rect) -> String {
             radius,
         ),
     };
+    let (mut name, mut y) = (String::new(), at.top() + 22.0);
+    for line in text::name_lines(&title) {
+        name += &caption("name", (at.x, y), &line);
+        y += LINE_HEIGHT;
+    }
     format!(
-        "<g class=\"box {class}\" data-id=\"{id}\"><title>{}</title>{stack}{}{}{}{}</g>\n",
+        "<g class=\"box {class}\" data-id=\"{id}\"><title>{}</title>{stack}{}{name}{}{}</g>\n",
         xml(&format!("{title} ({subtitle})")),
         rect("shape", at, radius),
-        caption("name", (at.x, at.y - 1.0), &text::short(&title)),
-        caption("detail", (at.x, at.y + 14.0), &text::short(&subtitle)),
+        caption("detail", (at.x, y - 1.0), &text::short(&subtitle)),
         badge(card.hidden, (at.side(1.0).0 - 4.0, at.top() + 2.0)),
     )
 }

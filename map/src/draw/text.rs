@@ -30,7 +30,7 @@ pub(crate) fn printable(text: &str) -> String {
     })
 }
 
-/// Returns printable text that fits a box. Names differ at either end, so the middle is dropped.
+/// Returns a printable kind or port that fits one line, by dropping its middle.
 pub(super) fn short(text: &str) -> String {
     let mut chars: Vec<_> = printable(text).chars().collect();
     if chars.len() > 27 {
@@ -50,13 +50,27 @@ pub(super) fn width(text: &str, font_size: f64) -> f64 {
     text.chars().map(em).sum::<f64>() * font_size
 }
 
+/// Estimates the width of bold text in DejaVu Sans, the widest common substitute for Helvetica.
+pub(super) fn bold_width(text: &str, font_size: f64) -> f64 {
+    1.2 * width(text, font_size)
+}
+
 /// Breaks printable text into lines of at most `limit` ems, between words where possible.
 pub(super) fn wrap(text: &str, limit: f64) -> Vec<String> {
+    break_after(&[' '], text, limit)
+}
+
+/// Breaks a name into the printable lines of its box.
+pub(super) fn name_lines(name: &str) -> Vec<String> {
+    break_after(&[' ', '-', '.', ':'], name, 11.0)
+}
+
+fn break_after(separators: &[char], text: &str, limit: f64) -> Vec<String> {
     let (mut lines, mut line) = (Vec::new(), String::new());
     for c in printable(text).chars() {
         line.push(c);
         if width(&line, 1.0) > limit {
-            let rest = line.split_off(line.rfind(' ').map_or(line.len(), |at| at + 1));
+            let rest = line.split_off(line.rfind(separators).map_or(line.len(), |at| at + 1));
             lines.push(std::mem::replace(&mut line, rest));
         }
     }

@@ -1,12 +1,16 @@
 // The filter is in the URL's fragment, so that Back and Reload work. The server draws the picture.
 
 const POLL_MS = 2000;
+// Names are 12 px high at this scale. Only the user zooms out further.
+const LEGIBLE_SCALE = 0.8;
 const [map, world, panel] = ["map", "world", "panel"].map(get);
 const drawn = new Map();
-const camera = { x: 0, y: 0, scale: 1, fitted: true };
+const camera = { x: 0, y: 0, scale: 1, fitted: true, least: LEGIBLE_SCALE };
 let tab = Math.random();
 let view = null;
 let selected = null;
+let openedHub = null;
+let pages = 0;
 let hovered = null;
 let drag = null;
 let dragged = false;
@@ -21,9 +25,12 @@ const control = (id) => world.querySelector(`[tabindex][data-id="${id}"]`);
 function setFilter(key, ...values) {
   const next = filter();
   next.delete(key);
+  if (key === "namespace") next.delete("open");
   values.filter(Boolean).forEach((it) => next.append(key, it));
   location.hash = `${next}` || "all";
 }
+
+const addFilter = (key, value) => setFilter(key, ...filter().getAll(key), value);
 
 // Calls `update` only for changed data, which preserves focus and selected text.
 function ifChanged(key, data, update) {
@@ -41,13 +48,22 @@ function button(label, onclick) {
 function moveCamera(x, y, scale = camera.scale, fitted = false) {
   Object.assign(camera, { x, y, scale, fitted });
   world.setAttribute("transform", `translate(${x} ${y}) scale(${scale})`);
+  countOffScreen();
 }
 
-function fit() {
+function countOffScreen() {
+  const { left, right, top, bottom } = map.getBoundingClientRect();
+  const boxes = [...world.querySelectorAll(".box")].map((it) => it.getBoundingClientRect());
+  const { length } = boxes.filter((it) => it.right < left || it.left > right || it.bottom < top || it.top > bottom);
+  get("fit").textContent = length ? `Fit (${length} off screen)` : "Fit";
+}
+
+function fit(least = camera.least) {
+  camera.least = least;
   const [x, y, width, height] = view.bounds;
   const stage = map.getBoundingClientRect();
   const top = get("warnings").offsetHeight;
-  const scale = Math.min(1.4, stage.width / width, (stage.height - top) / height);
+  const scale = Math.max(least, Math.min(1.4, stage.width / width, (stage.height - top) / height));
   moveCamera(stage.width / 2 - x * scale, (stage.height + top) / 2 - y * scale, scale, true);
 }
 
@@ -70,7 +86,7 @@ function reveal(element) {
 // Fades everything that is not connected to the selected or hovered item.
 function highlight() {
   const current = [selected, hovered].filter(control);
-  const near = new Set(current);
+  const near = new Set([...current, ...((selected && view.selected?.near) || [])]);
   for (const { dataset } of world.querySelectorAll(".arrow")) {
     const ids = [dataset.id, ...dataset.ends.split(" ")];
     if (ids.some((it) => current.includes(it))) ids.forEach((it) => near.add(it));
@@ -88,13 +104,22 @@ function hover(element) {
 
 async function select(id) {
   if (id === null && panel.contains(document.activeElement)) control(selected)?.focus();
-  selected = id;
+  [selected, pages] = [id, 0];
   const width = map.clientWidth;
   if (id === null) panel.hidden = true;
   highlight();
   await refresh();
   if (camera.fitted && map.clientWidth !== width) fit();
   if (control(selected)) reveal(control(selected));
+}
+
+// Opens a folded box, and selects any other item.
+async function activate(id) {
+  const [key, value, hub = null] = view?.folded[id] ?? [];
+  openedHub = hub;
+  if (key === "open") addFilter(key, value);
+  else if (key) setFilter(key, value);
+  else await select(id);
 }
 
 function showPicture() {
@@ -129,7 +154,12 @@ function showFilter() {
     it.onclick = () => setFilter("verdict", ...others, pressed ? "" : it.value);
   }
   if (!typingTimer) get("text").value = filter().get("text");
-  get("clear").hidden = ![...filter().values()].some(Boolean);
+  ifChanged("hidden", view.hidden, () => {
+    const unhide = (name) => setFilter("hide", ...filter().getAll("hide").filter((it) => it !== name));
+    get("hidden").replaceChildren(...view.hidden.map(([label, name]) => button(`Show ${label}`, () => unhide(name))));
+  });
+  get("clear").hidden = ![...filter()].some(([key, value]) => key !== "open" && value);
+  get("fold").hidden = !filter().has("open");
 }
 
 function linkRow({ ends, port, verdict, policies, rule }, isOpen) {
@@ -139,8 +169,8 @@ function linkRow({ ends, port, verdict, policies, rule }, isOpen) {
     copy.textContent = await navigator.clipboard.writeText(rule).then(() => "Copied", () => "Cannot copy");
   });
   const row = el("details", { "data-key": key },
-    el("summary", {}, el("b", { class: verdict }, verdict), ` ${port}`,
-      el("p", { class: "quiet small" }, el("bdi", {}, ends[0]), " → ", el("bdi", {}, ends[1]))),
+    el("summary", {}, el("bdi", {}, ends[0]), ends[1], el("bdi", {}, ends[2]),
+      el("p", { class: "quiet small" }, el("b", { class: verdict }, verdict), ` ${port}`)),
     el("dl", { class: "small" }),
     policies.length ? [el("h3", {}, "Deciding policies"), ...policies.map((it) => el("p", {}, it))] : null,
     rule ? [el("h3", {}, "Rule that would allow it"), el("pre", {}, rule), copy] : null);
@@ -151,15 +181,19 @@ function linkRow({ ends, port, verdict, policies, rule }, isOpen) {
 function showSelection() {
   panel.hidden = !view.selected;
   if (panel.hidden) return;
-  const { title, subtitle, focus, links, more } = view.selected;
-  const action = focus?.[0] === "namespace" ? "Open namespace" : "Show only its connections";
+  const { title, subtitle, peer, links, more } = view.selected;
+  const listMore = () => {
+    pages += 1;
+    refresh();
+  };
   ifChanged("panel", [selected, title, subtitle, more, links.map(({ facts, ...rest }) => rest)], () => {
     panel.replaceChildren(
       el("div", { class: "row" }, el("h2", {}, title), button("Close", () => select(null))),
       el("p", { class: "quiet" }, subtitle),
-      focus ? button(action, () => setFilter(...focus)) : "",
-      ...links.map((it, index) => linkRow(it, index === 0 && !focus)),
-      more ? el("h3", {}, `${more} more: narrow the filter to see them.`) : "");
+      peer ? button("Show only its connections", () => setFilter("text", peer)) : "",
+      peer ? button("Hide", () => addFilter("hide", peer)) : "",
+      ...links.map((it, index) => linkRow(it, index === 0 && !peer)),
+      more ? button(`List more (${more} left)`, listMore) : "");
   });
   const fact = ([name, value]) => (value ? [el("dt", { class: "quiet" }, name), el("dd", {}, value)] : []);
   panel.querySelectorAll("dl").forEach((it, index) => it.replaceChildren(...links[index].facts.flatMap(fact)));
@@ -175,10 +209,11 @@ function show() {
   highlight();
   const notes = view.notes.join(" ");
   get("empty").textContent = view.empty ? notes : "";
-  get("notes").textContent = view.empty ? "" : notes || "Select an arrow to see its policies.";
+  get("notes").textContent = view.empty ? "" : notes || "Click a box for its connections, or an arrow for its policies.";
   get("period").textContent = view.period;
   get("arrange").textContent = view.added ? `Rearrange (${view.added} new)` : "Rearrange";
-  ifChanged("epoch", view.epoch, fit);
+  ifChanged("epoch", view.epoch, () => fit(LEGIBLE_SCALE));
+  countOffScreen();
 }
 
 async function refresh() {
@@ -187,7 +222,7 @@ async function refresh() {
   const request = ++requests;
   let next, failure;
   try {
-    const url = `view?${filter()}&tab=${tab}&selected=${selected ?? ""}`;
+    const url = `view?${filter()}&tab=${tab}&selected=${selected ?? ""}&pages=${pages}`;
     const response = await fetch(url, { signal: AbortSignal.timeout(15000) });
     if (response.ok) next = await response.json();
     else failure = await response.text();
@@ -219,11 +254,12 @@ window.onpointerup = window.onpointercancel = () => (drag = null);
 // The first click opens the panel, so the second click of a pair can land on any element.
 window.onclick = async ({ target, detail }) => {
   if (detail < 2) {
-    clicked = idOf(target);
-    if (map.contains(target) && !dragged) select(clicked);
+    const id = idOf(target);
+    clicked = view?.folded[id] ? null : id;
+    if (map.contains(target) && !dragged) activate(id);
   } else if (clicked) {
     await refresh();
-    if (view.selected?.focus) setFilter(...view.selected.focus);
+    if (view.selected?.peer) setFilter("text", view.selected.peer);
   }
 };
 map.onpointerover = (event) => hover(event.target);
@@ -234,9 +270,9 @@ map.addEventListener("wheel", (event) => {
   zoom(Math.exp(-event.deltaY / (event.ctrlKey ? 100 : 500)), event.clientX - left, event.clientY - top);
 }, { passive: false });
 map.onkeydown = (event) => {
-  const choose = () => select(idOf(event.target)).then(() => panel.focus());
+  const choose = () => activate(idOf(event.target)).then(() => (panel.hidden ? map : panel).focus());
   const action = {
-    Enter: choose, " ": choose, 0: fit, "+": () => zoom(1.25), "=": () => zoom(1.25), "-": () => zoom(0.8),
+    Enter: choose, " ": choose, 0: () => fit(0), "+": () => zoom(1.25), "=": () => zoom(1.25), "-": () => zoom(0.8),
     ArrowLeft: () => pan(60, 0), ArrowRight: () => pan(-60, 0), ArrowUp: () => pan(0, 60), ArrowDown: () => pan(0, -60),
   }[event.key];
   if (action && !event.ctrlKey && !event.metaKey && !event.altKey) {
@@ -260,12 +296,16 @@ get("namespace").onchange = (event) => setFilter("namespace", event.target.value
 get("clear").onclick = () => location.assign("#all");
 get("in").onclick = () => zoom(1.25);
 get("out").onclick = () => zoom(0.8);
-get("fit").onclick = fit;
+get("fit").onclick = () => fit(0);
+get("fold").onclick = () => setFilter("open");
 get("arrange").onclick = () => {
   tab = Math.random();
   refresh();
 };
 window.onresize = () => view && camera.fitted && fit();
-window.onhashchange = () => select(null);
+window.onhashchange = () => {
+  select(openedHub);
+  openedHub = null;
+};
 document.onvisibilitychange = refresh;
 refresh();

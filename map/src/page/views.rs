@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use anyhow::Context as _;
 use serde_json::{Value, json};
 
+use crate::draw::folding::Folding;
 use crate::draw::layout::Layout;
-use crate::draw::scene::{Folding, Id, Scene, Subject};
+use crate::draw::scene::{Id, Scene, Subject};
 use crate::draw::text::{self, printable};
 use crate::draw::{Filter, Flow, svg};
-use crate::graph::Graph;
+use crate::graph::{Graph, Peer};
 
 const MAX_VIEWS: usize = 32;
-/// The number of links that the side panel lists.
-const MAX_LISTED: usize = 50;
+/// The number of links that the side panel lists at first, and adds for each click.
+const PAGE_LINKS: usize = 100;
 
 /// The parameters of a request.
 #[derive(Default)]
@@ -21,7 +22,10 @@ pub(super) struct Query {
     filter: Filter,
     /// A token that the script chooses. A new token gets a new layout.
     tab: String,
+    opened: Vec<Id>,
     selected: Option<Id>,
+    /// The number of pages that the side panel lists after the first.
+    pages: u16,
 }
 
 impl Query {
@@ -40,6 +44,9 @@ impl Query {
                         .push(verdict.context("the URL has an unknown verdict")?);
                 }
                 "text" => query.filter.text = value.into_owned(),
+                "hide" => query.filter.hidden.push(value.into_owned()),
+                "open" => query.opened.extend(value.parse::<Id>().ok()),
+                "pages" => query.pages = value.parse().unwrap_or(0),
                 "tab" => query.tab = value.into_owned(),
                 "selected" => query.selected = value.parse().ok(),
                 _ => {}
@@ -58,6 +65,7 @@ impl Query {
                     .iter()
                     .map(|it| ("verdict", text::verdict(*it))),
             )
+            .extend_pairs(filter.hidden.iter().map(|it| ("hide", it)))
             .append_pair("text", &filter.text)
             .finish()
     }
@@ -68,6 +76,7 @@ impl Query {
 struct View {
     tab: String,
     filter: Filter,
+    opened: Vec<Id>,
     folding: Folding,
     layout: Layout,
     /// A random ID of the full layout. The script zooms to fit when it changes.
@@ -88,7 +97,7 @@ impl View {
                 return scene;
             }
         }
-        self.folding = Folding::default();
+        self.folding = Folding::new(self.opened.clone());
         let scene = self.folding.scene(flows, &self.filter);
         self.layout = Layout::new(&scene);
         (self.epoch, self.arranged, self.added) = (rand::random(), scene.cards.len(), 0);
@@ -119,11 +128,12 @@ impl Views {
         let known = self
             .0
             .iter()
-            .position(|it| it.tab == tab && it.filter == filter);
+            .position(|it| it.tab == tab && it.filter == filter && it.opened == query.opened);
         let known = known.and_then(|index| self.0.remove(index));
         let mut view = known.unwrap_or_else(|| View {
             tab,
             filter,
+            opened: query.opened.clone(),
             ..View::default()
         });
         let scene = view.refresh(&flows);
@@ -140,7 +150,9 @@ impl Views {
             "period": printable(&graph.period),
             "warnings": graph.warnings.iter().map(|it| printable(it)).collect::<Value>(),
             "notes": scene.notes,
-            "selected": query.selected.and_then(|id| selection(&scene, &flows, id)),
+            "selected": selection(&scene, &flows, query),
+            "folded": folded(&scene),
+            "hidden": query.filter.hidden.iter().map(|it| json!([printable(it), it])).collect::<Value>(),
         });
         self.0.push_front(view);
         self.0.truncate(MAX_VIEWS);
@@ -148,55 +160,81 @@ impl Views {
     }
 }
 
-/// Returns the side panel's contents for a box or an arrow.
-fn selection(scene: &Scene<'_>, all: &[Flow<'_>], id: Id) -> Option<Value> {
-    let ([title, subtitle], flows, focus) = if let Some(card) = scene.cards.get(&id) {
-        let focus = match card.subject {
-            Subject::Peer(peer) => json!(["text", text::name(peer)]),
-            Subject::Namespace(name) => json!(["namespace", name]),
-            Subject::Rest | Subject::Fan(_) => Value::Null,
+/// Returns the query parameter that opens each folded box, and the hub to select afterwards.
+fn folded(scene: &Scene<'_>) -> BTreeMap<Id, Value> {
+    let cards = scene.cards.iter();
+    let parameters = cards.filter_map(|(&id, card)| match card.subject {
+        Subject::Peer(_) => None,
+        Subject::Namespace(name) => Some((id, json!(["namespace", name]))),
+        Subject::Rest => Some((id, json!(["open", id.to_string()]))),
+        Subject::Fan(_) => {
+            let arrow = scene.arrows.iter().find(|it| it.ends.contains(&id))?;
+            let hub = arrow.ends.iter().find(|it| **it != id)?;
+            Some((id, json!(["open", id.to_string(), hub.to_string()])))
+        }
+    });
+    parameters.collect()
+}
+
+/// Returns the side panel's contents for a peer or an arrow.
+fn selection(scene: &Scene<'_>, all: &[Flow<'_>], query: &Query) -> Option<Value> {
+    let id = query.selected?;
+    // The boxes that the peer connects to, even if the arrow is folded or left out.
+    let mut near = Vec::new();
+    let ([title, subtitle], mut flows, peer) = if let Some(card) = scene.cards.get(&id) {
+        let Subject::Peer(peer) = card.subject else {
+            return None;
         };
-        (
-            card.label(),
-            card.flows.iter().map(|it| all[*it]).collect(),
-            focus,
-        )
+        let cards = scene.cards.iter();
+        let connected = cards.filter(|(_, it)| !it.flows.is_disjoint(&card.flows));
+        near.extend(connected.map(|it| it.0.to_string()));
+        let flows: Vec<_> = card.flows.iter().map(|it| all[*it]).collect();
+        (card.label(), flows, Some(peer))
     } else {
         let arrow = scene.arrows.iter().find(|it| it.id == id)?;
         let [[from, _], [to, _]] = arrow.ends.map(|it| scene.cards[&it].label());
         (
             [format!("{from} → {to}"), String::new()],
             arrow.flows.clone(),
-            Value::Null,
+            None,
         )
     };
-    let mut listed: Vec<_> = flows.iter().take(MAX_LISTED).collect();
     // Rows keep their order when the counters change.
-    listed.sort_by_key(|Flow { link, .. }| {
+    flows.sort_by_key(|&Flow { link, .. }| {
         (
             std::cmp::Reverse(link.verdict),
+            peer.is_some_and(|it| it.id != link.from),
             &link.from,
             &link.to,
             link.port,
+            &link.protocol,
         )
     });
+    let listed = PAGE_LINKS * (usize::from(query.pages) + 1);
     Some(json!({
         "title": printable(&title),
         "subtitle": printable(&subtitle),
-        "focus": focus,
-        "more": flows.len() - listed.len(),
-        "links": listed.into_iter().map(details).collect::<Value>(),
+        "peer": peer.map(text::name),
+        "near": near,
+        "more": flows.len().saturating_sub(listed),
+        "links": flows.iter().take(listed).map(|it| details(it, peer)).collect::<Value>(),
     }))
 }
 
-fn details(&Flow { link, ends }: &Flow<'_>) -> Value {
+fn details(&Flow { link, ends }: &Flow<'_>, selected: Option<&Peer>) -> Value {
+    let [from, to] = ends.map(|it| printable(&text::name(it)));
+    let ends = match selected {
+        Some(peer) if peer.id == link.from => ["", "to ", to.as_str()],
+        Some(_) => ["", "from ", from.as_str()],
+        None => [from.as_str(), " → ", to.as_str()],
+    };
     let lines = |rule: &String| {
         rule.lines()
             .map(|it| printable(it) + "\n")
             .collect::<String>()
     };
     json!({
-        "ends": ends.map(|it| printable(&text::name(it))),
+        "ends": ends,
         "port": printable(&text::port(link)),
         "verdict": text::verdict(link.verdict),
         "policies": link.policies.iter().map(|it| printable(it)).collect::<Value>(),

@@ -10,7 +10,9 @@ use viaduct_map::draw::{Filter, svg};
 
 use crate::devtools::Tab;
 use crate::files::filter;
-use crate::graphs::{HOSTILE, HOSTILE_SHOWN, RULE, cluster, connect, hostile, shop};
+use crate::graphs::{
+    HOSTILE, HOSTILE_SHOWN, LONG_NAME, RULE, cluster, connect, hostile, services, shop,
+};
 use crate::server::Server;
 
 fn open(graph: Graph, filter: Filter) -> (Server, Tab) {
@@ -41,6 +43,30 @@ impl Tab {
             self.mouse("mousePressed", centre, clicks);
             self.mouse("mouseReleased", centre, clicks);
         }
+    }
+
+    /// Zooms out to the whole picture, and clicks a box.
+    fn click_box(&mut self, text: &str) {
+        self.wait_until(&format!("!!{}", find(".box", text)));
+        self.click(&find("button", "Fit"), 1);
+        self.click(&find(".box", text), 1);
+    }
+
+    /// Checks that each name is whole, inside its box, and at least 12 px high.
+    fn assert_legible(&mut self) {
+        let illegible = self.evaluate(
+            "[...document.querySelectorAll('.box')].filter(box => {
+                const shape = [...box.querySelectorAll('rect')].pop().getBBox();
+                const lines = [...box.querySelectorAll('.name')];
+                const name = lines.map(it => it.textContent).join('');
+                return !box.firstChild.textContent.startsWith(`${name} (`) || lines.some(line => {
+                    const it = line.getBBox();
+                    return it.width > shape.width || it.y + it.height > shape.y + shape.height
+                        || parseFloat(getComputedStyle(line).fontSize) * line.getCTM().a < 11.99;
+                });
+            }).map(it => it.textContent)",
+        );
+        assert_eq!(illegible, json!([]));
     }
 
     fn press(&mut self, key: &str) {
@@ -127,6 +153,52 @@ fn filters_narrow_namespaces_to_one_connection() {
 }
 
 #[test]
+fn forty_workloads_are_legible_on_one_screen() {
+    let (_server, mut tab) = open(services(40), filter(&["shop"], &[], ""));
+    tab.assert_legible();
+    for [left, top, right, bottom] in tab.boxes().into_values() {
+        assert!(left > 0 && top > 50 && right < 1400 && bottom < 860);
+    }
+    assert_eq!(tab.evaluate(&format!("!{}", find(".box", " more"))), true);
+    tab.click(&find(".box", LONG_NAME), 1);
+    for text in ["from shop/gateway", "to kube-system/kube-dns"] {
+        tab.wait_for_text(text);
+    }
+    tab.click_box("prometheus");
+    tab.wait_for_count("details", 40);
+    tab.click(&find("button", "Hide"), 1);
+    tab.wait_until(&format!("!{}", find("#map", "9090/tcp")));
+    tab.click(&find("button", "Show monitoring/prometheus"), 1);
+    tab.wait_until(&format!("!!{}", find(".box", "prometheus")));
+}
+
+#[test]
+fn every_kind_of_folded_box_opens_on_a_click() {
+    let (_server, mut tab) = open(services(200), Filter::default());
+    tab.click_box("200 workloads");
+    tab.click_box("160 more");
+    tab.wait_for_count(".box.inside", 202);
+    tab.assert_legible();
+    tab.boxes();
+    tab.wait_for_text("off screen");
+    tab.click_box("51 clients");
+    tab.wait_for_count("details", 52);
+    let titles = "[...document.querySelectorAll('.arrow')].map(it => it.textContent)";
+    tab.wait_until(&format!(
+        "{titles}.filter(it => it.includes('5432/tcp')).length === 50"
+    ));
+
+    tab.click_box("kube-dns");
+    tab.wait_for_count("details", 100);
+    let more = find("button", "List more");
+    tab.evaluate(&format!("{more}.scrollIntoView()"));
+    tab.click(&more, 1);
+    tab.wait_for_count("details", 200);
+    tab.click(&find("button", "Fold again"), 1);
+    tab.wait_for_text("160 more");
+}
+
+#[test]
 fn refreshes_move_no_box_and_report_gaps() {
     let (server, mut tab) = open(Graph::default(), Filter::default());
     tab.wait_for_text("No connections were recorded.");
@@ -206,5 +278,12 @@ fn names_stay_text_in_the_page_and_in_svg() {
             text.contains(HOSTILE_SHOWN) && !text.contains(['\0', '\u{202e}']),
             "{text}"
         );
+    }
+    tab.click_box("");
+    tab.wait_for_text("Hide");
+    tab.click(&find("button", "Hide"), 1);
+    tab.wait_for_text("No connections match the filter.");
+    for label in ["Show", "Hidden:"] {
+        tab.wait_for_text(&format!("{label} {HOSTILE_SHOWN}/{HOSTILE_SHOWN}"));
     }
 }

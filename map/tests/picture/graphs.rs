@@ -105,6 +105,56 @@ pub(crate) fn cluster(namespaces: usize, workloads: usize) -> Graph {
     graph
 }
 
+pub(crate) const LONG_NAME: &str = "customer-notification-preferences-reconciler-eu-central-canary";
+
+/// Returns one namespace of services that call each other. A quarter use a database, over few
+/// connections. All workloads call the DNS server, and Prometheus scrapes them.
+pub(crate) fn services(workloads: usize) -> Graph {
+    const TEAMS: [&str; 8] = [
+        "cart", "orders", "billing", "search", "stock", "users", "mail", "reviews",
+    ];
+    const ROLES: [&str; 5] = ["web", "api", "service", "worker", "cache"];
+    let name = |n: usize| match n {
+        0 => "shop/gateway".to_owned(),
+        1 => "shop/postgres".to_owned(),
+        9 => format!("shop/{LONG_NAME}"),
+        _ if n < 40 => format!("shop/{}-{}", TEAMS[n % 8], ROLES[n / 8]),
+        _ => format!("shop/{}-{}-{}", TEAMS[n % 8], ROLES[n / 8 % 5], n / 40),
+    };
+    let mut graph = Graph::default();
+    for n in 0..workloads {
+        let own = name(n);
+        connect(&mut graph, &own, DNS, 53, Allowed);
+        connect(&mut graph, "monitoring/prometheus", &own, 9090, Allowed);
+        if n > 1 {
+            let client = if n < 10 { 0 } else { n - 8 };
+            connect(&mut graph, &name(client), &own, 8080, Allowed);
+        }
+        if n > 10 && n % 2 == 0 {
+            connect(
+                &mut graph,
+                &name(2 + n * 7919 % (n - 9)),
+                &own,
+                9000,
+                Allowed,
+            );
+        }
+        if n % 4 == 3 {
+            connect(&mut graph, &own, &name(1), 5432, Allowed);
+        }
+    }
+    for link in graph
+        .links
+        .iter_mut()
+        .filter(|it| [&it.from, &it.to].contains(&&name(1)))
+    {
+        link.connections = 1;
+    }
+    connect(&mut graph, &name(26), "pay.example.com", 443, Allowed);
+    connect(&mut graph, &name(6), &name(18), 8080, Denied);
+    graph
+}
+
 /// Returns 1,000 workloads in one namespace, 3,000 external clients, and a scan of all workloads.
 pub(crate) fn flood() -> Graph {
     let mut graph = cluster(1, 1000);

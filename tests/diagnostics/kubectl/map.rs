@@ -310,7 +310,9 @@ fn live_page_shows_new_traffic_and_missing_nodes() {
         &json!([]),
         &json!({ "viaduct-3": { "does": "forbid" } }),
     );
-    let (code, text) = shop.0.call("map -o dot -n typo");
+    let (code, text) = shop.0.call("map -o dot -n typo --hide absent");
+    assert!(text.contains("Hidden: absent."), "{text}");
+    assert!(text.contains("No peer is named absent"), "{text}");
     assert!(text.contains("in the namespace typo"), "{text}");
     assert!(code == Some(1) && text.contains("digraph"), "{text}");
     let (mut plugin, view) = shop.serve_page();
