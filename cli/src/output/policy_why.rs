@@ -11,7 +11,11 @@ use super::flows::domain_text;
 pub(crate) fn policy_why_text(reply: &PolicyWhy) -> String {
     let mut out = format!(
         "{}: {} to {}, {}",
-        if reply.allowed { "allowed" } else { "denied" },
+        match (&reply.frontend, reply.allowed) {
+            (Some(_), _) => "unknown",
+            (None, true) => "allowed",
+            (None, false) => "denied",
+        },
         peer_text(&reply.from),
         peer_text(&reply.to),
         reply.protocol,
@@ -20,6 +24,14 @@ pub(crate) fn policy_why_text(reply: &PolicyWhy) -> String {
         let _ = write!(out, " port {port}");
     }
     out += "\n";
+    if let Some(frontend) = &reply.frontend {
+        let _ = writeln!(
+            out,
+            "This is {frontend}.\nPolicies apply after DNAT, so name the backend pod and its port."
+        );
+    } else if reply.may_be_service {
+        out += "This agent knows no Services. If the address is one, name a backend pod instead.\n";
+    }
     if reply.from.address == reply.to.address {
         out += "Traffic from an address to itself is always allowed.\n";
     } else if reply.ends.is_empty() {
@@ -149,6 +161,12 @@ metadata: {name: edge, namespace: shop}
 spec: {nodeName: c, hostNetwork: true, containers: [{name: c}]}
 status: {podIP: 192.0.2.3}
 ---
+apiVersion: v1
+kind: Pod
+metadata: {name: mapped, namespace: shop}
+spec: {nodeName: c, containers: [{name: c, ports: [{containerPort: 80, hostPort: 9000}]}]}
+status: {podIP: 10.244.3.2}
+---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: closed, namespace: shop}
@@ -202,6 +220,12 @@ spec:
         assert!(text.ends_with("matchLabels: {app: \"web\"}}\n"), "{text}");
         let text = render("db 192.0.2.9 80").expect("an answer");
         assert!(text.starts_with("allowed: "), "{text}");
+        assert!(text.contains("knows no Services"), "{text}");
+        let text = render("web-1 192.0.2.3 9000").expect("an answer");
+        assert!(
+            text.starts_with("unknown: ") && text.contains("a hostPort of shop/mapped"),
+            "{text}"
+        );
         // A node reaches the pods of other nodes from its overlay address.
         let text = render("edge web-1 80").expect("an answer");
         let first = "allowed: shop/edge (10.244.3.0, hostNetwork) to shop/web-1 (10.244.1.2), ";

@@ -1,6 +1,6 @@
 //! The state that the steps of an explanation share.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use viaduct_api::explain::ProbeProtocol;
@@ -23,6 +23,8 @@ pub(super) struct ExplainCase<'a> {
     pub(super) ingress: PortId,
     pub(super) packet: Option<PacketSummary>,
     pub(super) service: Option<(ServiceMatch, Mechanism)>,
+    /// The destination before and after DNAT, if it is a hostPort of this node.
+    pub(super) host_port: Option<(SocketAddr, SocketAddr)>,
     /// The domain name by which the request gives the destination.
     pub(super) domain: Option<Arc<str>>,
 }
@@ -66,6 +68,7 @@ impl<'a> ExplainCase<'a> {
             ingress,
             packet: None,
             service: None,
+            host_port: None,
             domain: None,
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use ipnet::IpNet;
+use nix::ifaddrs::getifaddrs;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind};
 use viaduct_config::NetworkConfig;
 use viaduct_fib::PortId;
@@ -128,7 +129,13 @@ impl ExternalCase<'_> {
             service.backends = Arc::clone(local);
         }
         let snat = example.and_then(|it| node.snat_address(service, it));
+        let underlay = &self.inputs.view.agent.underlay_interface;
         match by {
+            Mechanism::FastNodePort | Mechanism::Dsr
+                if service.node_port && is_on_other_nic(found.frontend.address, underlay) =>
+            {
+                Mechanism::Nftables("the address is on another NIC than the underlay")
+            }
             Mechanism::FastNodePort if snat.is_none() => {
                 Mechanism::Nftables("fast NodePorts serve only the backends on other nodes")
             }
@@ -268,6 +275,16 @@ impl ExternalCase<'_> {
     fn node_of(&self, address: IpAddr) -> Option<String> {
         self.directory.packet_end(&self.network.name, address).node
     }
+}
+
+/// Returns whether an interface other than `underlay` and loopback has `address`.
+fn is_on_other_nic(address: IpAddr, underlay: &str) -> bool {
+    let all = getifaddrs().into_iter().flatten();
+    let others = all.filter(|it| ![underlay, "lo"].contains(&it.interface_name.as_str()));
+    others.filter_map(|it| it.address).any(|it| match address {
+        IpAddr::V4(ip) => it.as_sockaddr_in().is_some_and(|it| it.ip() == ip),
+        IpAddr::V6(ip) => it.as_sockaddr_in6().is_some_and(|it| it.ip() == ip),
+    })
 }
 
 fn passed(kind: StepKind, text: String) -> Step {

@@ -16,7 +16,7 @@ mod passed_steps;
 mod reply;
 mod service;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
@@ -34,6 +34,7 @@ pub use self::packet::parse_hex;
 use self::packet::{DSCP, ether_type, transport_protocol};
 pub(crate) use self::packet::{SyntheticPacket, frame};
 use self::service::ServiceMatch;
+use crate::kubernetes::dns_service;
 use crate::policy::PolicyView;
 use crate::report::ReportView;
 use crate::services::maps::ServiceMaps;
@@ -197,6 +198,23 @@ impl PacketTemplate<'_> {
         }
     }
 
+    /// Returns the pod and port to which this node maps `at`, if that is one of its hostPorts.
+    fn host_port(&self, network: &str, at: SocketAddr) -> Option<SocketAddr> {
+        let (view, protocol) = (self.inputs.view, transport_protocol(self.protocol)?);
+        let EndpointLocation::Host = self.directory.locate(network, at.ip()) else {
+            return None;
+        };
+        let mappings = view.state.desired.host_ports();
+        view.agent.ports.iter().find_map(|pod| {
+            let mapping = mappings.get(pod.name.as_str())?.iter().find(|it| {
+                (it.protocol, it.port) == (protocol, at.port())
+                    && it.host.is_none_or(|it| it == at.ip())
+            })?;
+            let address = (pod.addresses.iter()).find(|it| it.is_ipv4() == at.is_ipv4())?;
+            Some(SocketAddr::new(*address, mapping.to))
+        })
+    }
+
     /// Explains a packet that a local pod sends.
     fn explain_from_local_pod(
         &self,
@@ -209,7 +227,10 @@ impl PacketTemplate<'_> {
             to.1 = found.frontend.port;
         }
         let query = self.inputs.proxied_query(source, to, self.protocol);
-        if let (ExplainTarget::Service(found), None) = (target, query) {
+        // A node-local DNS cache can take over a ClusterIP.
+        let is_cached = to.1 == dns_service::PORT
+            && (self.inputs.policy_view).is_some_and(|it| it.name_servers.contains(&to.0));
+        if let (ExplainTarget::Service(found), None, false) = (target, &query, is_cached) {
             let by = found.mechanism_for_pod(self.inputs, port, source);
             let backend = found.backend().filter(|_| found.admits(source));
             to = backend.map_or((found.frontend.address, found.frontend.port), |it| {
@@ -217,6 +238,10 @@ impl PacketTemplate<'_> {
             });
             service = Some((found, by));
         }
+        let at = SocketAddr::from(to);
+        let mapped =
+            (self.host_port(&port.network, at)).filter(|_| service.is_none() && query.is_none());
+        let to = mapped.map_or(to, |it| (it.ip(), it.port()));
         let packet = self.packet(source, to.0, to.1, INITIAL_TTL);
         let ip = packet.to_bytes()?;
         let ingress = PortId(port.id);
@@ -228,6 +253,7 @@ impl PacketTemplate<'_> {
         // Policies see the backend, which the name of a Service does not allow.
         case.domain = self.domain.clone().filter(|_| service.is_none());
         case.service = service;
+        case.host_port = mapped.map(|it| (at, it));
         Ok(case.with_packet(packet, ip.len()).finish(&simulation))
     }
 

@@ -34,6 +34,9 @@ impl EvaluatedCase<'_> {
     }
 
     fn service(&self) -> Option<String> {
+        if let Some((at, backend)) = self.case.host_port {
+            return Some(format!("{at} is a hostPort: DNAT to {backend}"));
+        }
         let (found, by) = self.case.service.as_ref()?;
         let at = SocketAddr::new(found.frontend.address, found.frontend.port);
         let how = found.backend_text(*by)?;
@@ -131,6 +134,11 @@ impl EvaluatedCase<'_> {
                         "{} is the Service {}: the kernel applies DNAT",
                         facts.to, it.name
                     ),
+                    None if self.policy.as_ref().is_some_and(|it| it.may_be_service) => format!(
+                        "{} is outside of the cluster's prefixes: the kernel's routes decide. If it \
+                         is a Service, which this agent cannot know, name a backend pod instead",
+                        facts.to
+                    ),
                     None => format!(
                         "{} is outside of the cluster's prefixes: the kernel's routes decide",
                         facts.to
@@ -199,9 +207,13 @@ fn describe_allowed(why: &PolicyWhy) -> String {
         ))
     });
     let by: Vec<String> = by.collect();
-    if by.is_empty() {
+    let text = if by.is_empty() {
         "no network policy denies it".to_owned()
     } else {
         by.join("; ")
+    };
+    match &why.frontend {
+        Some(it) => format!("unknown for the backend, because this is {it}. Before DNAT, {text}"),
+        None => text,
     }
 }

@@ -194,6 +194,10 @@ impl EvaluatedCase<'_> {
             let why = "nftables redirects the query to the DNS proxy";
             return (ExplainedDatapath::Kernel, Some(why.to_owned()));
         }
+        if self.case.host_port.is_some() {
+            let why = "the hostPort needs DNAT";
+            return (ExplainedDatapath::Kernel, Some(why.to_owned()));
+        }
         let by = self.case.service.as_ref().map(|it| it.1);
         let is_fast = matches!(self.datapath, DatapathChoice::FastPath(_));
         if matches!(
