@@ -23,7 +23,12 @@ pub type Answer = (u8, Vec<String>);
 
 impl Namespace {
     pub fn name_server(&self) -> Process {
-        let mut server = self.spawn(&format!("{PYTHON} {}", script("name_server.py")));
+        self.name_server_at(&["::"])
+    }
+
+    pub fn name_server_at(&self, addresses: &[&str]) -> Process {
+        let (script, addresses) = (script("name_server.py"), addresses.join(" "));
+        let mut server = self.spawn(&format!("{PYTHON} {script} {addresses}"));
         assert_eq!(server.line(), "ready");
         server
     }

@@ -11,6 +11,7 @@ import ipaddress
 import socket
 import socketserver
 import struct
+import sys
 import threading
 
 
@@ -53,7 +54,9 @@ class Stream(socketserver.StreamRequestHandler):
 
 
 socketserver.TCPServer.address_family = socket.AF_INET6
-threading.Thread(target=socketserver.ThreadingTCPServer(("::", 53), Stream).serve_forever, daemon=True).start()
-server = socketserver.UDPServer(("::", 53), Datagram)
+for address in sys.argv[1:] or ["::"]:
+    at = (address if ":" in address else f"::ffff:{address}", 53)
+    for server in socketserver.ThreadingTCPServer(at, Stream), socketserver.UDPServer(at, Datagram):
+        threading.Thread(target=server.serve_forever, daemon=True).start()
 print("ready", flush=True)
-server.serve_forever()
+threading.Event().wait()

@@ -50,6 +50,10 @@ axes! {
     }
     7 arrival: Arrival { StaticRoutes "static-routes", Bgp "bgp" }
     8 interface: Interface { Veth "veth", Memif "memif" }
+    9 dns: Dns {
+        Plain "kube-dns", Renamed "renamed-dns", Cache "dns-cache",
+        CacheOnClusterIp "dns-cache-on-cluster-ip", Viaduct "viaduct-dns"
+    }
 }
 
 /// The pairs of values that `viaduct check` rejects.
@@ -111,8 +115,10 @@ impl Combination {
 
     /// Returns the combinations that `given` lacks for every accepted pair of values to meet.
     pub(super) fn completing(given: &[Self]) -> Vec<Self> {
+        // A stride that is coprime to every axis's length still meets each pair thousands of times.
         let accepted = Self::product(AXES)
             .into_iter()
+            .step_by(11)
             .filter(|it| !it.is_rejected());
         let candidates: Vec<_> = accepted.map(|it| (it, it.pairs())).collect();
         let (mut all, mut has_met) = (given.to_vec(), vec![false; 1 << 16]);

@@ -10,11 +10,11 @@ use super::model::{
     CLOSED_PORT, Client, Family, HIGH_PORT, HOST_PORT, MEMIF_PODS, Nic, OPEN_PORT, OUTSIDE, PODS,
     SERVICE_PORT, SPECIAL_PODS, Service, node_of, pod_index,
 };
-use super::{arrival, kube_proxy};
+use super::{arrival, dns, kube_proxy};
 use crate::bgp::routers::Router;
 use crate::common::{
-    AgentSetup, MEMIF_CONFIG, MemifApp, Namespace, Server, TestAttachMode, Testbed, Topology,
-    TopologyBuilder, wait_for,
+    AgentSetup, MEMIF_CONFIG, MemifApp, Namespace, Process, Server, TestAttachMode, Testbed,
+    Topology, TopologyBuilder, wait_for,
 };
 
 /// The bandwidth limit in each direction, in bits per second.
@@ -26,15 +26,10 @@ pub(super) const OUTSIDE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x50];
 pub(super) const SOURCE_PORTS: [Range<u16>; 2] = [33_000..50_000, 10_000..27_000];
 
 /// Stops the kernel from choosing [`SOURCE_PORTS`] for other sockets. A DNS lookup in `TIME_WAIT`
-/// would make a probe's bind(2) fail.
+/// would make a probe's bind(2) fail, and a response to a memif port would miss its socket.
 fn reserve_source_ports(client: &Namespace) {
-    let ranges = SOURCE_PORTS.map(|it| format!("{}-{}", it.start, it.end - 1));
-    let reserve = || {
-        fs::write(
-            "/proc/sys/net/ipv4/ip_local_reserved_ports",
-            ranges.join(","),
-        )
-    };
+    let range = format!("{OPEN_PORT}-{HIGH_PORT}");
+    let reserve = || fs::write("/proc/sys/net/ipv4/ip_local_reserved_ports", &range);
     client.enter(reserve).expect("a sysctl");
 }
 
@@ -131,6 +126,9 @@ fn prepare_hosts(hosts: &mut TopologyBuilder, combination: Combination) {
     reserve_source_ports(&hosts.outside);
     reserve_source_ports(&hosts.nodes[0].namespace);
     hosts.encrypted = combination.tunnel() == Tunnel::Encrypted;
+    if let Some(addresses) = combination.cache_addresses() {
+        hosts.nodes[0].namespace.add_node_local_dns(&addresses);
+    }
     let switch = &hosts.nodes[0].switch;
     if combination.host() == Host::SecondNic {
         switch.run("ip link add br1 up type bridge");
@@ -246,6 +244,7 @@ pub(super) struct Cluster {
     pub(super) has_policy: bool,
     pub(super) memif_apps: Vec<(MemifApp, Server)>,
     _servers: Vec<Server>,
+    _name_servers: Vec<Process>,
     _router: Option<Router>,
     pub(super) topology: Topology<6>,
 }
@@ -262,6 +261,7 @@ impl Cluster {
             more += "\ncilium_policies = true";
         }
         let router = arrival::prepare(&hosts, combination, &mut more);
+        dns::prepare(&hosts.bed, combination, &mut more);
         if combination.interface() == Interface::Memif {
             more = more + "\n" + MEMIF_CONFIG;
         }
@@ -291,6 +291,7 @@ impl Cluster {
             has_policy: false,
             memif_apps: Vec::new(),
             _servers: servers,
+            _name_servers: dns::start_servers(&topology, combination),
             _router: router,
             topology,
         };

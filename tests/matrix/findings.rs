@@ -23,6 +23,14 @@ pub(super) enum Fault {
     Broken,
     /// A direct flow and one through a Service have the same source port, and one of them stops.
     PortClash,
+    /// A DNS query gets no correct response.
+    Unresolved,
+    /// `policy why` disagrees with the packets.
+    WrongWhy,
+    /// `explain` disagrees with the packets.
+    WrongExplain,
+    /// `drops` does not count a denied packet exactly once.
+    Miscounted,
 }
 
 pub(super) struct Failure {

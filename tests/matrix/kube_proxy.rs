@@ -1,7 +1,8 @@
 //! The Services as kube-proxy's nftables mode programs them: DNAT to a random backend, and
 //! masquerading for all but a pod's connection to a ClusterIP.
 
-use super::model::{Family, OPEN_PORT, SERVICE_PORT, Service};
+use super::model::{Family, OPEN_PORT, SERVICE_PORT, SPECIAL_PODS, Service};
+use crate::common::KUBE_DNS;
 
 /// Returns a script that creates or updates the rules.
 pub(super) fn ruleset(is_replaced: bool) -> String {
@@ -14,7 +15,13 @@ fn table(family: Family, is_replaced: bool) -> String {
         Family::V6 => ("ip6", "fd00:10:244::/48"),
     };
     let mark = "meta mark set meta mark | 0x4000";
-    let mut rules = Vec::new();
+    let (dns, [first, second]) = (
+        KUBE_DNS[family as usize],
+        SPECIAL_PODS.map(|it| family.pod(it)),
+    );
+    let mut rules = vec![format!(
+        "{ip} daddr {dns} dnat to numgen random mod 2 map {{ 0 : {first}, 1 : {second} }}"
+    )];
     for (service, offset) in Service::ALL.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let backends = service.backends(is_replaced).iter().enumerate();
         let slots = backends.map(|(slot, pod)| format!("{slot} : {}", family.pod(pod)));

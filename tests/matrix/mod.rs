@@ -11,6 +11,8 @@
 mod arrival;
 mod axes;
 mod cluster;
+mod diagnostics;
+mod dns;
 mod findings;
 mod kube_proxy;
 mod memif;
@@ -31,12 +33,12 @@ use crate::common::Testbed;
 
 /// The combinations of `./dev test`. Each value occurs at least once.
 const SUBSET: [&str; 6] = [
-    "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart,bgp",
-    "af-xdp,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced,memif",
+    "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart,bgp,dns-cache",
+    "af-xdp,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced,memif,viaduct-dns",
     "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
     "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill,bgp",
-    "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event",
-    "no-fast-path,vxlan6,kube-proxy,domain-policy,bandwidth,plain-host,restart",
+    "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event,renamed-dns",
+    "no-fast-path,vxlan6,kube-proxy,domain-policy,bandwidth,plain-host,restart,dns-cache-on-cluster-ip",
 ];
 const CLUSTERS_AT_ONCE: usize = 2;
 const FAILURES_SHOWN: usize = 8;

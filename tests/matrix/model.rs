@@ -119,7 +119,7 @@ impl Service {
 
 /// A client. The pods and the host are on node 1, which also gets the external host's packets for
 /// ClusterIPs and load-balancer IPs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Client {
     Pod(&'static str),
     Host,
@@ -286,7 +286,7 @@ impl Path {
     }
 
     /// Returns the first node that gets the client's packets as their destination or gateway.
-    fn entry(self) -> (u8, Nic) {
+    pub(super) fn entry(self) -> (u8, Nic) {
         match self.target {
             Target::NodePort(_, n, nic) => (n, nic),
             Target::HostPort(pod, nic) => (node_of(pod), nic),

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::axes::Policy;
+use super::axes::{Dns, Policy};
 use super::cluster::Cluster;
+use super::dns::CLIENTS;
 use super::model::{
-    Client, Family, HIGH_PORT, HOST_PORT, Nic, OPEN_PORT, OUTSIDE, SPECIAL_PODS, Service, pod_index,
+    Client, Family, HIGH_PORT, HOST_PORT, Nic, OPEN_PORT, OUTSIDE, Service, pod_index,
 };
-use crate::common::{KUBE_DNS, SMALL, Transport, name_of, wait_for};
-
-const CLIENTS: [&str; 2] = ["app", "near"];
+use crate::common::{NODE_LOCAL_DNS, SMALL, Transport, wait_for};
 
 fn selected_pods() -> Value {
     json!({ "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": ["denied"] }] })
@@ -24,7 +23,18 @@ fn open_ports(entry: impl Fn(&str, u16) -> Value) -> Value {
         .collect()
 }
 
-fn network_policy(kind: Policy) -> Value {
+/// Returns the egress rule for DNS that the manual recommends.
+fn dns_rule(dns: Dns) -> Value {
+    let [v4, v6] = NODE_LOCAL_DNS;
+    let peers = if dns == Dns::Cache {
+        json!([{ "ipBlock": { "cidr": format!("{v4}/32") } }, { "ipBlock": { "cidr": format!("{v6}/128") } }])
+    } else {
+        json!([{ "namespaceSelector": {}, "podSelector": { "matchLabels": { "k8s-app": "kube-dns" } } }])
+    };
+    json!({ "to": peers, "ports": [{ "protocol": "UDP", "port": 53 }, { "port": 53 }] })
+}
+
+fn network_policy(kind: Policy, dns: Dns) -> Value {
     let ports = open_ports(|protocol, port| json!({ "protocol": protocol, "port": port }));
     let peers = json!([
         { "ipBlock": { "cidr": "192.0.2.0/24" } }, { "ipBlock": { "cidr": "fd00:98::/31" } },
@@ -36,7 +46,7 @@ fn network_policy(kind: Policy) -> Value {
         "spec": { "podSelector": selected_pods(), "ingress": [{ "from": peers, "ports": ports }] },
     });
     if kind != Policy::Ingress {
-        policy["spec"]["egress"] = json!([{ "to": peers, "ports": ports }]);
+        policy["spec"]["egress"] = json!([{ "to": peers, "ports": ports }, dns_rule(dns)]);
     }
     if kind == Policy::Domains {
         let peers = &mut policy["spec"]["egress"][0]["to"];
@@ -64,6 +74,7 @@ fn domain_policy() -> Value {
 fn cilium_policy() -> Value {
     let ports =
         open_ports(|protocol, port| json!({ "protocol": protocol, "port": port.to_string() }));
+    let dns_pods = json!({ "io.kubernetes.pod.namespace": "kube-system", "k8s-app": "kube-dns" });
     let rule = |key: &str, peers: Value| json!({ key: peers, "toPorts": [{ "ports": ports }] });
     json!({
         "apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy",
@@ -75,7 +86,7 @@ fn cilium_policy() -> Value {
                 rule("fromEntities", json!(["host", "remote-node", "world"])),
             ],
             "egress": [
-                rule("toEndpoints", json!([selected_pods()])),
+                rule("toEndpoints", json!([selected_pods(), { "matchLabels": dns_pods }])),
                 rule("toEntities", json!(["host", "remote-node"])),
                 rule("toFQDNs", json!([{ "matchPattern": "*.a.test" }])),
             ],
@@ -86,12 +97,17 @@ fn cilium_policy() -> Value {
 impl Cluster {
     /// Isolates every pod but `denied`, and waits until both nodes enforce that.
     pub(super) fn add_policy(&mut self) {
+        let dns = self.combination.dns();
         let policy = match self.combination.policy() {
             Policy::Cilium => cilium_policy().to_string(),
             kind @ Policy::Domains => {
-                format!("---\n{}\n---\n{}\n", network_policy(kind), domain_policy())
+                format!(
+                    "---\n{}\n---\n{}\n",
+                    network_policy(kind, dns),
+                    domain_policy()
+                )
             }
-            kind => network_policy(kind).to_string(),
+            kind => network_policy(kind, dns).to_string(),
         };
         self.topology.bed.manifest("policy.yaml", &policy);
         for (agent, pods) in self.topology.agents.iter().zip([2, 3]) {
@@ -103,36 +119,24 @@ impl Cluster {
         }
     }
 
-    /// Lets the clients resolve the external host, at a DNS pod on each node. They do so only once,
-    /// so the addresses must survive the event.
+    /// Lets the clients resolve the external host. They do so only once, so the addresses must
+    /// survive the event.
     fn resolve_outside(&self) {
-        let servers = SPECIAL_PODS.map(|it| &self.topology.pods[pod_index(it)]);
-        let _running = servers.map(|it| it.namespace.name_server());
-        self.topology.bed.write_kube_dns(&servers);
         self.await_agents();
+        let outside = Family::BOTH.map(|it| it.node(OUTSIDE, Nic::Underlay));
         for client in CLIENTS {
             (self.namespace(Client::Host)).await_dns_proxy(&Family::V4.pod(client).to_string());
             let pod = &self.topology.pods[pod_index(client)].namespace;
-            for (family, server) in Family::BOTH.into_iter().zip(KUBE_DNS) {
-                let outside = family.node(OUTSIDE, Nic::Underlay);
+            for address in outside {
                 let mut early =
-                    (pod.flow(Transport::Tcp, (outside, OPEN_PORT).into(), 0)).expect("a route");
-                assert!(
-                    early
-                        .exchange([SMALL; 2], Duration::from_millis(100))
-                        .is_err()
-                );
-                drop(early);
-                // The proxy picks a server at random, so a long series covers all of them.
-                let name = name_of(&outside.to_string(), "a.test");
-                wait_for(
-                    &format!("{client}'s queries in {}", self.combination),
-                    || {
-                        let mut series = [Transport::Udp, Transport::Tcp].repeat(16).into_iter();
-                        series.all(|it| pod.lookup(it, server, &name).is_ok_and(|it| it.0 == 0))
-                    },
-                );
+                    (pod.flow(Transport::Tcp, (address, OPEN_PORT).into(), 0)).expect("a route");
+                let reply = early.exchange([SMALL; 2], Duration::from_millis(100));
+                assert!(reply.is_err());
             }
+        }
+        let [v4, v6] = outside.map(|it| it.to_string());
+        for result in self.resolve([&v4, &v6], "a.test", Duration::from_secs(30)) {
+            assert_eq!(result, Ok(()), "{}", self.combination);
         }
     }
 }

@@ -61,6 +61,14 @@ impl Probe {
         }
     }
 
+    /// Ends the flow after its first packet. For TCP, that is the SYN that it has already sent.
+    pub(super) fn send_one_packet(self) {
+        let flow = self.flow.expect("a route");
+        if self.path.traffic != Traffic::Tcp {
+            flow.socket.send(b"\n").expect("a sent datagram");
+        }
+    }
+
     pub(super) fn is_served_by(&self, pod: &str) -> bool {
         self.first.as_ref().is_some_and(|it| it.server == pod)
     }

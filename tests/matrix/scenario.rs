@@ -7,8 +7,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::axes::{Attachment, Combination, Event, PodKind, Policy, Tunnel};
+use super::axes::{Attachment, Combination, Dns, Event, PodKind, Policy, Tunnel};
 use super::cluster::{Cluster, OUTSIDE_MAC, RATE, SOURCE_PORTS};
+use super::diagnostics::Observation;
 use super::findings::{Failure, Fault, Findings};
 use super::model::{
     CLOSED_PORT, Client, Family, HIGH_PORT, Nic, OPEN_PORT, OUTSIDE, PODS, Path, SPECIAL_PODS,
@@ -51,15 +52,19 @@ pub(super) fn run(combination: Combination) -> Findings {
         cluster: Cluster::start(combination),
     };
     scenario.await_convergence();
+    scenario.check_drops();
     scenario.round("at the start");
     scenario.make_flows_busy();
     scenario.check_datapaths();
     if combination.policy() == Policy::Added {
         scenario.send_denied();
         scenario.cluster.add_policy();
+        scenario.check_drops();
         scenario.round("after the first policy");
         scenario.check_datapaths();
     }
+    scenario.check_dns();
+    scenario.check_predictions();
     scenario.event();
     scenario.check_port_clash();
     scenario.findings
@@ -90,6 +95,10 @@ impl Scenario {
                 });
                 self.cluster.disconnect_memif();
                 self.round("without agents");
+                let has_dns_pods = combination.dns() != Dns::Viaduct && !self.is_partitioned;
+                if has_dns_pods || combination.cache_addresses().is_some() {
+                    self.check_dns();
+                }
                 self.with_traffic("while the agents start", TestAgent::start);
                 self.is_partitioned = false;
                 self.cluster.await_agents();
@@ -98,6 +107,7 @@ impl Scenario {
         }
         self.await_convergence();
         self.round("after the event");
+        self.check_dns();
         self.check_datapaths();
     }
 
@@ -156,6 +166,13 @@ impl Scenario {
             path,
             detail,
         });
+    }
+
+    fn record(&mut self, path: Option<Path>, outcome: Outcome) {
+        self.findings.checks += 1;
+        if let Err((fault, detail)) = outcome {
+            self.fail(fault, path, &detail);
+        }
     }
 
     /// Runs a check on all flows at once, and returns those that pass.
@@ -232,6 +249,54 @@ impl Scenario {
         let new = self.check(self.open(|_| true), check);
         if self.held.is_empty() {
             self.held = new;
+        }
+    }
+
+    fn check_dns(&mut self) {
+        for result in (self.cluster).resolve(["192.0.2.99", "fd00:99::99"], "b.test", TIMEOUT) {
+            self.record(None, result.map_err(|it| (Fault::Unresolved, it)));
+        }
+    }
+
+    /// Compares `policy why` and `explain` with a sample of the held and the denied flows.
+    fn check_predictions(&mut self) {
+        let allowed = (self.held.iter()).map(|it| (it.path, it.path.address(), it.first.clone()));
+        let denied = (self.cluster.combination.denied_paths().into_iter())
+            .filter(|_| self.cluster.has_policy)
+            .map(|(path, to)| (path, to, None));
+        let all = (allowed.chain(denied)).map(|(path, to, reply)| Observation { path, to, reply });
+        for flow in self.cluster.sample(all.collect()) {
+            self.record(Some(flow.path), self.cluster.check_predictions(&flow));
+        }
+        for family in Family::BOTH {
+            self.record(None, self.cluster.check_dns_predictions(family));
+        }
+    }
+
+    /// Sends one packet on each denied path, and expects as many in `drops`. Bisects a difference.
+    /// No other denied flow may be retransmitting.
+    fn check_drops(&mut self) {
+        self.phase = "with single packets";
+        let mut paths = self.cluster.combination.denied_paths();
+        paths.retain(|it| self.cluster.has_policy && it.0.traffic != Traffic::FragmentedUdp);
+        self.findings.checks += paths.len();
+        let mut waiting = vec![&paths[..]];
+        while let Some(batch) = waiting.pop().filter(|it| !it.is_empty()) {
+            let counted = self.cluster.count_denials(TIMEOUT / 4, || {
+                for (path, to) in batch {
+                    self.open_to(*path, *to, DENIED_TAG).send_one_packet();
+                }
+                batch.len() as u64
+            });
+            match batch {
+                _ if counted == batch.len() as u64 => {}
+                [(path, to)] => {
+                    let detail = format!("{counted} denials of one packet to {to}");
+                    self.fail(Fault::Miscounted, Some(*path), &detail);
+                    return;
+                }
+                _ => waiting.extend(batch.chunks(batch.len().div_ceil(2))),
+            }
         }
     }
 
