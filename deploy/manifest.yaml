@@ -125,7 +125,7 @@ spec:
       labels:
         app.kubernetes.io/name: viaduct
       annotations:
-        checksum/config: "3427cfd9aacd8808be88c0a7320d61a5afa94d69e7515412c4b7de524962842d"
+        checksum/config: 3427cfd9aacd8808be88c0a7320d61a5afa94d69e7515412c4b7de524962842d
         kubectl.kubernetes.io/default-container: viaduct
     spec:
       nodeSelector:

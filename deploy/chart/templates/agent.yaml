@@ -27,20 +27,18 @@ spec:
       maxUnavailable: 10%
   template:
     metadata:
-      labels:
-        app.kubernetes.io/name: viaduct
-      annotations:
-        checksum/config: {{ sha256sum $config | quote }}
-        kubectl.kubernetes.io/default-container: viaduct
+      {{- $annotations := dict "checksum/config" (sha256sum $config) "kubectl.kubernetes.io/default-container" "viaduct" }}
+      {{- include "viaduct.podMetadata" (list .Values "viaduct" $annotations) | nindent 6 }}
     spec:
       {{- $selector := ternary (dict "pod-network" "viaduct") (dict) .Values.flannelMigration.enabled }}
-      {{- include "viaduct.podSpec" (dict "Values" .Values "selector" $selector) | nindent 6 }}
+      {{- include "viaduct.podSpec" (dict "Values" .Values "selector" $selector "own" .Values) | nindent 6 }}
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
       serviceAccountName: viaduct
       tolerations:
-        - operator: Exists
+        {{- /* --reuse-values omits the defaults that an older chart lacks. */}}
+        {{- ternary .Values.tolerations (list (dict "operator" "Exists")) (hasKey .Values "tolerations") | toYaml | nindent 8 }}
       terminationGracePeriodSeconds: 20
       {{- if .Values.mountBpffs }}
       initContainers:
@@ -62,10 +60,7 @@ spec:
           args: [run, --config=/etc/viaduct/viaduct.toml, --install-cni]
           terminationMessagePolicy: FallbackToLogsOnError
           env:
-            - name: NODE_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: spec.nodeName
+            {{- include "viaduct.env" .Values | nindent 12 }}
             # One malloc arena for all threads saves memory in large clusters.
             - name: MALLOC_ARENA_MAX
               value: "1"

@@ -24,12 +24,14 @@ spec:
       app.kubernetes.io/name: viaduct-ingress
   template:
     metadata:
-      labels:
-        app.kubernetes.io/name: viaduct-ingress
-      annotations:
-        checksum/config: {{ sha256sum $config | quote }}
+      {{- $annotations := dict "checksum/config" (sha256sum $config) }}
+      {{- include "viaduct.podMetadata" (list .Values.ingress "viaduct-ingress" $annotations) | nindent 6 }}
     spec:
-      {{- include "viaduct.podSpec" (dict "Values" .Values "selector" (dict)) | nindent 6 }}
+      {{- include "viaduct.podSpec" (dict "Values" .Values "selector" (dict) "own" .Values.ingress) | nindent 6 }}
+      {{- with .Values.ingress.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       serviceAccountName: viaduct-ingress
       # On SIGTERM the proxy keeps accepting for 3 seconds, then drains for up to 30.
       terminationGracePeriodSeconds: 40
@@ -46,10 +48,7 @@ spec:
           {{- include "viaduct.image" . | nindent 10 }}
           args: [ingress, run, --config=/etc/viaduct/viaduct.toml]
           env:
-            - name: NODE_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: spec.nodeName
+            {{- include "viaduct.env" .Values.ingress | nindent 12 }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
