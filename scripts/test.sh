@@ -4,7 +4,7 @@
 mixed() { # [COMMIT]
     local commit=${1:-6af81c4} names
     local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback
-        [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation")
+        [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation lifecycle")
     [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f|382db6d2]"
     read -ra names <<<"${tests[$commit]}"
     # Unoptimised dependencies build faster.

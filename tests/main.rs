@@ -14,6 +14,7 @@ mod gossip;
 mod host;
 mod ingress;
 mod kubernetes;
+mod lifecycle;
 mod manual;
 mod matrix;
 mod monitoring;

@@ -60,6 +60,7 @@ SLOW_TESTS = (
     "control/kubernetes/tests/faults::outages::error_responses_leave_the_state_unchanged",
     "af_xdp::fairness::many_flooding_pods",
     "af_xdp::fairness::one_flooding_pod_starves_no_other_with_xdp",
+    "dns::proxy::a_pod_can_have_4096_pending_queries",
     "fib/tests/scale::a_million_prefixes",
     "gossip::membership::eight_nodes_converge_from_one_seed",
     "agent::live_updates::five_hundred_ports_come_and_go_under_traffic",
@@ -111,6 +112,7 @@ SLOW_TESTS = (
 # Tests that run while no other does, because their result depends on a worker or a sender getting
 # the CPU: packet order, rates, shares, and the loss during a restart.
 EXCLUSIVE = (
+    "dns::proxy::a_pod_can_have_4096_pending_queries",
     "benches/compare/tests/compare::",
     "manual::af_xdp::pinned_workers",
     "tooling::demo::",

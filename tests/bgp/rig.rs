@@ -11,11 +11,11 @@ use crate::common::{TestAgent, Testbed, wait_for};
 pub(super) const WEB: [&str; 2] = ["203.0.113.7/32", "2001:db8:7::7/128"];
 
 /// Continues `[kubernetes]`. The pool is outside the nodes' subnet, and nothing answers ARP for it.
-pub(super) const POOL: &str = "services = true\n[load_balancer]\nlayer2 = false\n\
+pub(crate) const POOL: &str = "services = true\n[load_balancer]\nlayer2 = false\n\
     [[load_balancer.pools]]\nname = 'routed'\naddresses = ['203.0.113.0/25', '2001:db8:7::/64']\n";
 
 /// Returns the table of a peer in AS 65000.
-pub(super) fn peer(address: &str, my_asn: u32, keys: &str) -> String {
+pub(crate) fn peer(address: &str, my_asn: u32, keys: &str) -> String {
     format!(
         "[[bgp.peers]]\nmy_asn = {my_asn}\npeer_asn = 65000\npeer_address = '{address}'\n{keys}\n"
     )
@@ -33,7 +33,7 @@ pub(super) fn service(bed: &Testbed, name: &str, n: u8, policy: &str) {
 }
 
 /// Changes the Node object of node N.
-pub(super) fn edit_node(bed: &Testbed, n: usize, change: impl FnOnce(&mut Value)) {
+pub(crate) fn edit_node(bed: &Testbed, n: usize, change: impl FnOnce(&mut Value)) {
     let text = fs::read_to_string(bed.manifests().join("nodes.yaml")).expect("the Nodes");
     let mut documents: Vec<_> = text.split("---\n").map(str::to_owned).collect();
     let mut node = serde_json::from_str(&documents[n]).expect("JSON");
@@ -42,12 +42,12 @@ pub(super) fn edit_node(bed: &Testbed, n: usize, change: impl FnOnce(&mut Value)
     bed.manifest("nodes.yaml", &documents.join("---\n"));
 }
 
-pub(super) fn sessions(agent: &TestAgent) -> Vec<BgpSession> {
+pub(crate) fn sessions(agent: &TestAgent) -> Vec<BgpSession> {
     agent.status().bgp.expect("BGP is on")
 }
 
 /// Waits until the agent has sessions, and all are established.
-pub(super) fn await_established(agent: &TestAgent) {
+pub(crate) fn await_established(agent: &TestAgent) {
     wait_for(&format!("the sessions of {}", agent.name), || {
         let all = sessions(agent);
         !all.is_empty() && all.iter().all(|it| it.established)

@@ -4,6 +4,7 @@ import json
 
 import helm
 import images
+import maintenance
 import suites
 import viaduct
 from machines import Failure, wait_for
@@ -12,7 +13,7 @@ from control import ADDRESSES
 
 NAME, PASSWORD = "bgp-check", "correct-horse"
 # Outside the nodes' subnet, so only a BGP route leads there.
-ADDRESS = "10.93.0.7"
+POOL, ADDRESS = "10.93.0.0/28", "10.93.0.7"
 OBJECTS = {
     "apiVersion": "v1",
     "kind": "List",
@@ -26,7 +27,7 @@ OBJECTS = {
         {
             "apiVersion": "v1",
             "kind": "Service",
-            "metadata": {"name": NAME, "annotations": {"viaduct/pool": "routed"}},
+            "metadata": {"name": NAME, "annotations": {"viaduct/addresses": ADDRESS}},
             "spec": {"type": "LoadBalancer", "selector": {"run": NAME}, "ports": [{"port": 80, "targetPort": 8080}]},
         },
     ],
@@ -42,7 +43,7 @@ def start_router(control, nodes):
     lines.append("protocol kernel { merge paths; ipv4 { export all; }; }")
     lines += [
         f'protocol bgp {{ local as 65000; neighbor {it.addresses[0]} as 65001; passive; password "{PASSWORD}";'
-        f" ipv4 {{ import where net = {ADDRESS}/32; export none; }}; }}"
+        f" ipv4 {{ import where net ~ {POOL}; export none; }}; }}"
         for it in nodes
     ]
     control.write("/run/bird.conf", "\n".join(lines))
@@ -51,7 +52,7 @@ def start_router(control, nodes):
 
 def run(cluster, nodes):
     control, values = cluster.control, cluster.folder / "bgp.json"
-    pools = [*viaduct.pools(), {"name": "routed", "addresses": [ADDRESS], "auto": False}]
+    pools = [*viaduct.pools(), {"name": "routed", "addresses": [POOL], "auto": False}]
     values.write_text(json.dumps(VALUES | {"loadBalancer": {"enabled": True, "pools": pools}}))
     control.kubectl("apply", "-f", "-", input=json.dumps(OBJECTS))
     control.kubectl("run", NAME, f"--image={images.latest('agnhost')}", "--", "netexec", "--http-port=8080")
@@ -87,7 +88,7 @@ def check(cluster):
     before.write_text(json.dumps(json.loads(helm.run(cluster, "status", "--output=json")).get("config", {})))
     start_router(control, nodes)
     try:
-        return run(cluster, nodes)
+        return run(cluster, nodes) + maintenance.check(control, nodes)
     except Failure as failure:
         return [str(failure)]
     finally:

@@ -68,7 +68,7 @@ def domains(cluster):
 
 def bgp(cluster):
     """Runs the check of BGP, and returns its spec."""
-    return specs({"a router learns an IP by BGP, and keeps it across a restart": bgp_router.check(cluster)})
+    return specs({"IPs announced by BGP survive a restart, a rolling update and a drain": bgp_router.check(cluster)})
 
 
 def generated_policies(cluster):
