@@ -71,7 +71,7 @@ fn stateless(cluster: &[IpNet]) -> Chain {
     rules.extend(between_pods(cluster).map(|it| it.then(&guessed).goto(FROM_SERVER)));
     rules.extend([
         Rule::new().jump(FROM_CLIENT),
-        Rule::new().goto(untracked::ALLOWED),
+        untracked::is_untracked().goto(untracked::ALLOWED),
     ]);
     Chain::new(rules)
 }

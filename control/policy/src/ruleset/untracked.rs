@@ -34,7 +34,9 @@ const OPEN: &str = "untracked_open";
 const MAX_FLOWS: u32 = 262_144;
 /// The timeout of a UDP flow, and of a TCP connection before its first data and after its end.
 const SHORT: Duration = Duration::from_secs(120);
-/// The timeout of other TCP connections, as in conntrack.
+/// The timeout of a TCP connection after data from the client, which may have no server.
+const UNANSWERED: Duration = Duration::from_secs(3600);
+/// The timeout of a TCP connection after data from the server, as in conntrack.
 const LONG: Duration = Duration::from_secs(432_000);
 /// Queries to a node-local cache are not recorded. They are many, and the host's responses are
 /// always allowed.
@@ -93,9 +95,9 @@ pub(super) fn fill(table: &mut Table) {
         (FROM_HOST, from_host()),
         (ALLOWED, Chain::new(audit.chain([Rule::new().goto(RECORD)]))),
         (RECORD, record()),
-        (OPEN, refresh(Request, Value::SYN | Value::ACK)),
-        (REFRESH, refresh(Request, Value::PSH)),
-        (REFRESH_REPLY, refresh(Reply, Value::PSH)),
+        (OPEN, open()),
+        (REFRESH, refresh(Request, UNANSWERED)),
+        (REFRESH_REPLY, refresh(Reply, LONG)),
     ] {
         table.add_chain(name, chain);
     }
@@ -146,11 +148,19 @@ fn record() -> Chain {
     Chain::new(known.chain(opening.map(|it| it.goto(OPEN))))
 }
 
-/// Returns a chain that restarts a flow's timeout. A TCP segment with one of the flags `long` gets
-/// the [`LONG`] one first. Each element must start with that, or `nft` cannot restore its listing.
-fn refresh(packet: ChainVariant, long: Value) -> Chain {
+/// Returns the chain that adds a flow with the [`SHORT`] timeout. A TCP element gets the [`LONG`] one
+/// first, because `nft` cannot restore an element that outlives its first timeout.
+fn open() -> Chain {
+    let flags = Value::SYN | Value::ACK;
     let tcp = FlowSet::all().filter(|it| it.is_tcp);
-    let ends = Value::FIN | Value::SYN | Value::RST;
-    let short = FlowSet::all().map(|it| it.update(packet, ends, SHORT));
-    Chain::new(tcp.map(|it| it.update(packet, long, LONG)).chain(short))
+    let short = FlowSet::all().map(|it| it.update(Request, flags, SHORT));
+    Chain::new(tcp.map(|it| it.update(Request, flags, LONG)).chain(short))
+}
+
+/// Returns a chain that restarts a flow's timeout. A bare ACK does not, because it may follow a FIN.
+fn refresh(packet: ChainVariant, after_data: Duration) -> Chain {
+    let tcp = FlowSet::all().filter(|it| it.is_tcp);
+    let data = tcp.map(|it| it.update(packet, Value::PSH, after_data));
+    let ends = Value::FIN | Value::RST;
+    Chain::new(data.chain(FlowSet::all().map(|it| it.update(packet, ends, SHORT))))
 }
