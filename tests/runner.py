@@ -72,7 +72,8 @@ SLOW_TESTS = (
     "datapath::flow_table::capacity::evicted_queries",
     "services::service_rules::a_flood_of_clients_does_no_harm_to_other_services",
     "af_xdp::umem_leaks::no_umem_frame_leaks_under_traffic_and_port_churn",
-    # It waits for a timeout.
+    # They wait for a timeout.
+    "bgp::bfd::frr_",
     "diagnostics::kubectl::map::reopened_page",
     # They need the whole machine.
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",

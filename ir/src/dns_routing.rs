@@ -26,23 +26,39 @@ impl Policies {
         to: Frontend,
     ) -> impl Iterator<Item = ReachableDnsServer> + 'a {
         let (frontend, protocol) = (plan.frontends.get(&to), to.protocol);
-        let backends = frontend.into_iter().flat_map(|it| it.servers.iter().copied());
+        let backends = frontend
+            .into_iter()
+            .flat_map(|it| it.servers.iter().copied());
         // nftables applies a local server's ingress rules to the relayed query in any case.
         let backends = backends.filter(move |server| {
-            let rules = self.isolated.get(&server.ip()).and_then(|it| it.ingress.as_ref());
+            let rules = self
+                .isolated
+                .get(&server.ip())
+                .and_then(|it| it.ingress.as_ref());
             rules.is_none_or(|it| it.accepts(&self.sets, source, protocol, server.port()))
         });
         let direct = Some(SocketAddr::new(to.address, to.port))
             .filter(|it| frontend.is_none() && !self.scopes(source, protocol, *it).is_empty());
         (backends.chain(direct))
-            .filter(move |it| is_routable(it.ip()) && it.ip() != source && !plan.listen.contains(it))
+            .filter(move |it| {
+                is_routable(it.ip()) && it.ip() != source && !plan.listen.contains(it)
+            })
             .filter_map(move |it| self.dns_server(plan, source, protocol, it))
     }
 
     /// Returns the policies whose `rules.dns` cover a server.
-    fn scopes(&self, source: IpAddr, protocol: Protocol, server: SocketAddr) -> BTreeSet<NameScope> {
-        let rules = self.dns_rules(source).filter(|it| it.covers(&self.sets, protocol, server));
-        rules.map(|it| NameScope::Policy(Arc::clone(&it.policy))).collect()
+    fn scopes(
+        &self,
+        source: IpAddr,
+        protocol: Protocol,
+        server: SocketAddr,
+    ) -> BTreeSet<NameScope> {
+        let rules = self
+            .dns_rules(source)
+            .filter(|it| it.covers(&self.sets, protocol, server));
+        rules
+            .map(|it| NameScope::Policy(Arc::clone(&it.policy)))
+            .collect()
     }
 
     fn dns_server(
@@ -58,15 +74,27 @@ impl Policies {
             Some(self.scopes(source, protocol, address)).filter(|it| !it.is_empty())?
         };
         let [enforced, mut audited] = [&self.isolated, &self.audited].map(|preferred| {
-            let rules = preferred.get(&source).or_else(|| self.isolated.get(&source));
+            let rules = preferred
+                .get(&source)
+                .or_else(|| self.isolated.get(&source));
             let egress = rules.and_then(|it| it.egress.as_ref());
-            egress.map_or(DnsAccess::All, |it| it.dns_access(&self.sets, protocol, address))
+            egress.map_or(DnsAccess::All, |it| {
+                it.dns_access(&self.sets, protocol, address)
+            })
         });
-        let ingress = self.audited.get(&address.ip()).and_then(|it| it.ingress.as_ref());
+        let ingress = self
+            .audited
+            .get(&address.ip())
+            .and_then(|it| it.ingress.as_ref());
         if ingress.is_some_and(|it| !it.accepts(&self.sets, source, protocol, address.port())) {
             audited = DnsAccess::Denied;
         }
-        (enforced != DnsAccess::Denied).then_some(ReachableDnsServer { address, enforced, audited, scopes })
+        (enforced != DnsAccess::Denied).then_some(ReachableDnsServer {
+            address,
+            enforced,
+            audited,
+            scopes,
+        })
     }
 }
 

@@ -16,7 +16,9 @@ const DNS_POD: &str = "toEndpoints: [{matchLabels: {app: dns}}]";
 const NAMES: &str = "{toFQDNs: [{matchPattern: '*.example.com'}]}";
 
 fn dns_rule(peers: &str, pattern: &str) -> String {
-    format!("{{{peers}, toPorts: [{{ports: [{{port: '53'}}], rules: {{dns: [{{matchPattern: '{pattern}'}}]}}}}]}}")
+    format!(
+        "{{{peers}, toPorts: [{{ports: [{{port: '53'}}], rules: {{dns: [{{matchPattern: '{pattern}'}}]}}}}]}}"
+    )
 }
 
 /// Writes one CiliumNetworkPolicy for `app` per item of `specs`.
@@ -55,21 +57,35 @@ fn assert_learns(pod: &Pod, servers: &[&str], first: u8) {
     for (n, (transport, server)) in (first..).zip(paths) {
         let address = format!("203.0.113.{n}");
         let answer = (pod.namespace).lookup(transport, server, &name_of(&address, "example.com"));
-        assert_eq!(answer.ok(), Some((0, vec![address.clone()])), "{server} {transport:?}");
-        assert!(pod.namespace.gets_reply(Tcp, &address, 8080), "{server} {transport:?}");
+        assert_eq!(
+            answer.ok(),
+            Some((0, vec![address.clone()])),
+            "{server} {transport:?}"
+        );
+        assert!(
+            pod.namespace.gets_reply(Tcp, &address, 8080),
+            "{server} {transport:?}"
+        );
     }
 }
 
 #[test]
 fn a_filter_applies_beside_a_wider_rule_or_is_reported() {
     let mut cluster = Topology::with_kube_dns(CILIUM);
-    let rules = format!("{}, {{toEntities: [cluster]}}", dns_rule(DNS_POD, "*.example.com"));
+    let rules = format!(
+        "{}, {{toEntities: [cluster]}}",
+        dns_rule(DNS_POD, "*.example.com")
+    );
     write_policies(&cluster, &[&format!("egress: [{rules}]")]);
     let [app, _, dns] = &cluster.pods;
     for server in [KUBE_DNS[0], KUBE_DNS[1], &dns.v4(), &dns.v6()] {
         for transport in [Udp, Tcp] {
-            let codes = ["a.example.com", "a.example.org"]
-                .map(|name| app.namespace.lookup(transport, server, name).expect(server).0);
+            let codes = ["a.example.com", "a.example.org"].map(|name| {
+                app.namespace
+                    .lookup(transport, server, name)
+                    .expect(server)
+                    .0
+            });
             assert_eq!(codes, [0, REFUSED], "{server} {transport:?}");
         }
     }
@@ -82,7 +98,9 @@ fn a_filter_applies_beside_a_wider_rule_or_is_reported() {
 
     let port = "{toPorts: [{ports: [{port: '53'}]}]}";
     write_policies(&cluster, &[&format!("egress: [{rules}, {port}]")]);
-    wait_for(report, || cluster.agents[0].problems_text().contains(report));
+    wait_for(report, || {
+        cluster.agents[0].problems_text().contains(report)
+    });
     app.namespace.resolve("a.example.org");
 }
 
@@ -91,8 +109,16 @@ fn the_dns_service_is_found_under_other_names() {
     let cluster = Topology::with_kube_dns("");
     let [app, _, dns] = &cluster.pods;
     cluster.bed.remove_manifest("kube-dns.yaml");
-    write_service(&cluster, ["kube-system", "rke2", "kube-dns", "10.96.53.11"], dns);
-    write_service(&cluster, ["kube-system", "coredns", "none", "10.96.53.12"], dns);
+    write_service(
+        &cluster,
+        ["kube-system", "rke2", "kube-dns", "10.96.53.11"],
+        dns,
+    );
+    write_service(
+        &cluster,
+        ["kube-system", "coredns", "none", "10.96.53.12"],
+        dns,
+    );
     cluster.allow_domains("", &["*.example.com"]);
     assert_learns(app, &["10.96.53.11", "10.96.53.12"], 1);
 }
@@ -123,7 +149,9 @@ fn an_untracked_node_local_cache_gets_the_queries() {
     cluster.allow_domains("", &["*.example.com"]);
     for cache in &caches {
         // The DNS pod would see the pod's address.
-        wait_for(cache, || (app.namespace.lookup(Udp, cache, "client.test")).is_ok_and(|it| it.1 == [*cache]));
+        wait_for(cache, || {
+            (app.namespace.lookup(Udp, cache, "client.test")).is_ok_and(|it| it.1 == [*cache])
+        });
     }
     assert_learns(app, &caches, 1);
     cluster.agents[0].stop();
@@ -137,7 +165,10 @@ fn an_untracked_node_local_cache_gets_the_queries() {
         "toEndpoints: [{matchLabels: {io.kubernetes.pod.namespace: kube-system, k8s-app: kube-dns}}]",
     ]
     .map(|it| dns_rule(it, "*.example.com"));
-    write_policies(&cluster, &[&format!("egress: [{by_address}, {by_pods}, {NAMES}]")]);
+    write_policies(
+        &cluster,
+        &[&format!("egress: [{by_address}, {by_pods}, {NAMES}]")],
+    );
     for cache in &caches {
         wait_for(cache, || code(app, cache, "example.org") == Some(REFUSED));
     }
@@ -152,11 +183,31 @@ fn another_server_counts_only_for_its_policy_and_keeps_its_own() {
     // The label means nothing outside kube-system.
     let service = "10.96.53.11";
     write_service(&cluster, ["shop", "own", "kube-dns", service], other);
-    let peers = ["toEntities: [world]", "toEndpoints: [{matchLabels: {app: other}}]"];
+    let peers = [
+        "toEntities: [world]",
+        "toEndpoints: [{matchLabels: {app: other}}]",
+    ];
     let [world, pod] = peers.map(|it| dns_rule(it, "*"));
-    let own = format!("egress: [{world}, {pod}, {NAMES}], egressDeny: [{{toCIDR: [203.0.113.53/32]}}]");
-    write_policies(&cluster, &[&own, "egress: [{toFQDNs: [{matchPattern: '*.example.org'}]}]"]);
-    assert_learns(app, &["192.0.2.50", "fd00:99::50", &other.v4(), &other.v6(), service], 1);
+    let own =
+        format!("egress: [{world}, {pod}, {NAMES}], egressDeny: [{{toCIDR: [203.0.113.53/32]}}]");
+    write_policies(
+        &cluster,
+        &[
+            &own,
+            "egress: [{toFQDNs: [{matchPattern: '*.example.org'}]}]",
+        ],
+    );
+    assert_learns(
+        app,
+        &[
+            "192.0.2.50",
+            "fd00:99::50",
+            &other.v4(),
+            &other.v6(),
+            service,
+        ],
+        1,
+    );
     let seen = app.namespace.lookup(Udp, service, "client.test");
     assert_eq!(seen.expect("a response").1, [app.v4()]);
     assert_eq!(code(app, service, "203-0-113-99.example.org"), Some(0));
@@ -171,9 +222,26 @@ fn another_server_counts_only_for_its_policy_and_keeps_its_own() {
     assert!(is_denied(&app.namespace, "203.0.113.99"));
     assert!(why("203.0.113.99").contains("denied: "));
 
+    // Another program's DNAT leads to an allowed server, and to a denied one.
+    let rules =
+        "ip daddr 203.0.113.60 dnat to 192.0.2.50; ip daddr 203.0.113.61 dnat to 203.0.113.53;";
+    let chain = format!("chain sent {{ type nat hook output priority 0; {rules} }}");
+    cluster.nodes[0]
+        .namespace
+        .run(&format!("nft table ip other {{ {chain}; }}"));
+    assert_learns(app, &["203.0.113.60"], 21);
+
     isolate(&cluster, "other", "nobody");
-    wait_for("the server's policy", || code(app, service, "a.test").is_none());
-    for server in [&other.v4(), &dns.v4(), KUBE_DNS[0], "203.0.113.53"] {
+    wait_for("the server's policy", || {
+        code(app, service, "a.test").is_none()
+    });
+    for server in [
+        &other.v4(),
+        &dns.v4(),
+        KUBE_DNS[0],
+        "203.0.113.53",
+        "203.0.113.61",
+    ] {
         let before = packets(agent, DropVerdict::Policy);
         assert_eq!(code(app, server, "a.test"), None, "{server}");
         wait_for(server, || packets(agent, DropVerdict::Policy) > before);
@@ -184,7 +252,12 @@ fn another_server_counts_only_for_its_policy_and_keeps_its_own() {
 fn a_dns_rule_alone_records_lookups() {
     let cluster = Topology::with_kube_dns(CILIUM);
     let (app, rule) = (&cluster.pods[0].namespace, dns_rule(DNS_POD, "*"));
-    write_policies(&cluster, &[&format!("enableDefaultDeny: {{egress: false}}, egress: [{rule}]")]);
+    write_policies(
+        &cluster,
+        &[&format!(
+            "enableDefaultDeny: {{egress: false}}, egress: [{rule}]"
+        )],
+    );
     let mut open = connect(app, "203.0.113.1", "example.com");
     write_policies(&cluster, &[&format!("egress: [{rule}, {NAMES}]")]);
     wait_for("the isolation", || is_denied(app, "203.0.113.2"));
@@ -194,14 +267,26 @@ fn a_dns_rule_alone_records_lookups() {
 #[test]
 fn an_address_in_use_admits_new_connections() {
     let mut cluster = Topology::with_kube_dns(&format!("{CILIUM}[domains]\nmin_ttl_s = 3\n"));
-    write_policies(&cluster, &[&format!("egress: [{}, {NAMES}]", dns_rule(DNS_POD, "*"))]);
+    write_policies(
+        &cluster,
+        &[&format!("egress: [{}, {NAMES}]", dns_rule(DNS_POD, "*"))],
+    );
     let (app, agent) = (&cluster.pods[0].namespace, &mut cluster.agents[0]);
     let _open = connect(app, "203.0.113.1", "example.com");
     app.resolve("203-0-113-2.example.com");
-    wait_for("the unused address to go", || metric(agent, "viaduct_domain_addresses") == 1);
-    wait_for("its denial", || !(cluster.nodes[0].namespace.run("nft list ruleset")).contains("203.0.113.2"));
+    wait_for("the unused address to go", || {
+        metric(agent, "viaduct_domain_addresses") == 1
+    });
+    wait_for("its denial", || {
+        !(cluster.nodes[0].namespace.run("nft list ruleset")).contains("203.0.113.2")
+    });
     assert!(app.gets_reply(Tcp, "203.0.113.1", 8080));
-    assert!(agent.command("policy why veth-app 203.0.113.1 8080").1.contains("allowed: "));
+    assert!(
+        agent
+            .command("policy why veth-app 203.0.113.1 8080")
+            .1
+            .contains("allowed: ")
+    );
     agent.stop();
     agent.start();
     assert!(is_denied(app, "203.0.113.2"));
@@ -214,7 +299,8 @@ fn a_pod_can_have_4096_pending_queries() {
     let cluster = Topology::with_kube_dns("");
     let [app, other, _] = &cluster.pods;
     let [client, server] = [(app, 0), (other, 53)].map(|(pod, port)| {
-        let socket = (pod.namespace.enter(|| UdpSocket::bind(("0.0.0.0", port)))).expect("a socket");
+        let socket =
+            (pod.namespace.enter(|| UdpSocket::bind(("0.0.0.0", port)))).expect("a socket");
         set_socket_recv_buffer_size_force(&socket, 8 << 20).expect("a buffer");
         (socket.set_read_timeout(Some(Duration::from_secs(10)))).expect("a timeout");
         socket
@@ -227,7 +313,10 @@ fn a_pod_can_have_4096_pending_queries() {
     cluster.bed.write_kube_dns(&[other]);
     cluster.allow_domains("", &["*.example.com"]);
     let send = |id: u16| {
-        let query = [&id.to_be_bytes()[..], b"\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01"];
+        let query = [
+            &id.to_be_bytes()[..],
+            b"\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01",
+        ];
         (client.send_to(&query.concat(), (KUBE_DNS[0], 53))).expect("sent");
     };
     let receive = |socket: &UdpSocket| {

@@ -309,7 +309,7 @@ impl EndEvaluator<'_> {
         let index = rules.iter().position(|rule| {
             let mut compiled = spec.own(self.compiler().cilium(rule, denies));
             for (ports, _) in rule.dns_filters.iter().filter(|_| filters_dns) {
-                compiled.extend(self.compiler().dns_servers(rule, ports));
+                compiled.extend(self.compiler().dns_servers(rule, ports, true));
             }
             compiled.iter().any(|it| self.matches(it))
         });

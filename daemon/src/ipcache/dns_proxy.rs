@@ -23,14 +23,28 @@ impl ProxiedQuery {
         let policies = state.domains.as_ref()?.policies()?;
         let plan = policies.dns_proxy.as_ref()?;
         let proxy = *plan.listen.iter().find(|it| it.is_ipv4() == to.is_ipv4())?;
-        let client = plan.clients.iter().find(|it| it.addresses.contains(&from))?;
-        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.number() == protocol)?;
+        let client = plan
+            .clients
+            .iter()
+            .find(|it| it.addresses.contains(&from))?;
+        let protocol = [Protocol::Tcp, Protocol::Udp]
+            .into_iter()
+            .find(|it| it.number() == protocol)?;
         let server = if to == proxy {
-            let frontends = client.frontends.iter().filter(|it| it.0.protocol == protocol);
+            let frontends = client
+                .frontends
+                .iter()
+                .filter(|it| it.0.protocol == protocol);
             let servers = frontends.map(|it| it.1);
-            servers.min_by_key(|it| it.address.is_ipv4() != to.is_ipv4())?.clone()
+            servers
+                .min_by_key(|it| it.address.is_ipv4() != to.is_ipv4())?
+                .clone()
         } else {
-            let to = Frontend { address: to.ip(), protocol, port: to.port() };
+            let to = Frontend {
+                address: to.ip(),
+                protocol,
+                port: to.port(),
+            };
             policies.dns_servers(plan, from, to).next()?
         };
         Some(Self { proxy, server })

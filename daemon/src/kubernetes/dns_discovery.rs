@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use nix::ifaddrs::getifaddrs;
+use viaduct_agent::GATEWAY_V4;
 use viaduct_config::Config;
 use viaduct_ir::{DnsFrontend, DnsProxyPlan, Frontend, Protocol, changes};
 use viaduct_model::{Cluster, DNS_SERVICE, ObjectName, Objects, Service, in_namespace};
@@ -13,6 +14,8 @@ use super::dns_service::{PORT, overlay_addresses, redirect_to_local_dns, server_
 
 /// The names of the DNS Service, and the values of its label `k8s-app`, in Kubernetes distributions.
 const USUAL_NAMES: [&str; 2] = ["kube-dns", "coredns"];
+/// The most backends that the proxy uses of any other Service. Each query evaluates them all.
+const MAX_SERVERS: usize = 64;
 
 /// Returns the ClusterIPs of the cluster's DNS.
 fn cluster_ips(config: &Config, cluster: &Cluster) -> Vec<IpAddr> {
@@ -44,7 +47,8 @@ impl CacheCandidates {
                 return None;
             }
             if let Some(v4) = address.as_sockaddr_in() {
-                return Some((IpAddr::V4(v4.ip()), is_cache || v4.ip().is_link_local()));
+                let is_link_local = v4.ip().is_link_local() && v4.ip() != GATEWAY_V4;
+                return Some((IpAddr::V4(v4.ip()), is_cache || is_link_local));
             }
             let v6 = address.as_sockaddr_in6()?.ip();
             (!v6.is_unicast_link_local()).then_some((IpAddr::V6(v6), is_cache))
@@ -75,11 +79,19 @@ pub(crate) struct DnsServices {
 impl DnsServices {
     fn select(&mut self, cluster: &Cluster, ports: BTreeSet<u16>) {
         if self.ports != ports {
-            *self = Self { ports, ..Self::default() };
+            *self = Self {
+                ports,
+                ..Self::default()
+            };
         }
         let has_dns_port = |service: &Service| {
-            let numbers = service.ports.iter().flat_map(|it| [Some(it.port), it.target]);
-            numbers.flatten().any(|it| it == PORT || self.ports.contains(&it))
+            let numbers = service
+                .ports
+                .iter()
+                .flat_map(|it| [Some(it.port), it.target]);
+            numbers
+                .flatten()
+                .any(|it| it == PORT || self.ports.contains(&it))
         };
         let before = std::mem::replace(&mut self.all, cluster.services.clone());
         for (name, _, new) in changes(&before, &cluster.services) {
@@ -91,11 +103,18 @@ impl DnsServices {
     }
 
     /// Returns a plan without clients. `ports` are those of the local pods' `rules.dns`.
-    pub(crate) fn plan(&mut self, config: &Config, cluster: &Cluster, ports: BTreeSet<u16>) -> DnsProxyPlan {
+    pub(crate) fn plan(
+        &mut self,
+        config: &Config,
+        cluster: &Cluster,
+        ports: BTreeSet<u16>,
+    ) -> DnsProxyPlan {
         self.select(cluster, ports);
         let mut part = cluster.clone();
         part.services = self.selected.clone();
-        let mut services = (self.compiler).update(&part, &config.node.name, config.external_ips).clone();
+        let mut services = (self.compiler)
+            .update(&part, &config.node.name, config.external_ips)
+            .clone();
         let own = config.dns.as_ref().map_or(&[][..], |it| &it.listen);
         if config.services {
             redirect_to_local_dns(&mut services, cluster, own, &[]);
@@ -114,19 +133,31 @@ impl DnsServices {
             } else if is_dns_port(at.port) || servers.iter().any(|it| is_dns_port(it.port())) {
                 // The proxy must bypass neither source ranges nor the host's firewall.
                 servers.retain(|it| {
-                    service.source_ranges.is_none() && (it.port() == PORT || !cluster.host.1.contains(&it.ip()))
+                    service.source_ranges.is_none()
+                        && (it.port() == PORT || !cluster.host.1.contains(&it.ip()))
                 });
+                servers.truncate(MAX_SERVERS);
             } else {
                 continue;
             }
             let (servers, has_affinity) = (servers.into(), service.affinity.is_some());
-            plan.frontends.insert(*at, DnsFrontend { servers, has_affinity });
+            plan.frontends.insert(
+                *at,
+                DnsFrontend {
+                    servers,
+                    has_affinity,
+                },
+            );
         }
         for &address in own.iter().chain(&*cluster.dns_caches) {
             let server = SocketAddr::new(address, PORT);
             plan.cluster_servers.insert(server);
             for protocol in [Protocol::Tcp, Protocol::Udp] {
-                let at = Frontend { address, protocol, port: PORT };
+                let at = Frontend {
+                    address,
+                    protocol,
+                    port: PORT,
+                };
                 plan.frontends.entry(at).or_default().servers = [server].into();
             }
         }

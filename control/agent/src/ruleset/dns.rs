@@ -25,7 +25,7 @@ use super::node_sets::NodeSets;
 use super::of_family;
 use crate::options::NetworkOptions;
 
-pub(super) const DNS_PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 /// The set that has an element while this node's DNS server is alive.
 const ALIVE: &str = "dns_alive";
 /// The conntrack zone that is assigned to UDP DNS queries while this node's DNS server is down.

@@ -21,7 +21,6 @@ use viaduct_nftables::{
 };
 use viaduct_policy::ruleset::{CHECK_RELAYED_QUERY, SELECT_QUERIES};
 
-use super::dns::DNS_PORT;
 use super::dns_liveness::{add_crash_chains, add_heartbeat, alive_key};
 use super::of_family;
 use crate::options::NetworkOptions;
@@ -113,24 +112,21 @@ fn restore_sources(table: &mut Table, network: &NetworkOptions, plan: &DnsProxyP
     for server in outside.into_iter().chain([on_node]) {
         snat.push(server.clone().accept());
         // The query has the node's address, with which it must not pass for a tunnel packet.
-        let other_port = server.clone().is_not(Dport, network.udp_port);
-        check.extend([
-            server.is(Dport, DNS_PORT).accept(),
-            (other_port.is_not(CtStatus.masked(Value::DNAT), Value::DNAT)).accept(),
-        ]);
+        check.push(
+            server
+                .is_not(Dport, network.udp_port)
+                .goto(CHECK_RELAYED_QUERY),
+        );
     }
     for client in &plan.clients {
         for &source in &client.addresses {
             let marked = (Rule::new().is(Mark.masked(!MASQUERADE_BIT), client.mark))
                 .is(IpFamily, Family::of(source));
             snat.push(marked.clone().snat(source, SourcePort::Preserved));
-            // This mark makes the eBPF programs pass the response to the kernel, not to the pod.
             let translated = marked.is(Saddr(Family::of(source)), source);
-            check.push(
-                translated
-                    .set(Mark, CONNTRACK_MARK)
-                    .goto(CHECK_RELAYED_QUERY),
-            );
+            check.push(translated.clone().jump(CHECK_RELAYED_QUERY));
+            // This mark makes the eBPF programs pass the response to the kernel, not to the pod.
+            check.push(translated.set(Mark, CONNTRACK_MARK).accept());
         }
     }
     // The query has matched the conntrack entry of an earlier socket. The proxy opens another.

@@ -41,7 +41,8 @@ const USUAL_QUERY_SIZE: usize = 512;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the destination before DNAT of a flow from a client to an address of the proxy.
-type DestinationLookup = Box<dyn FnMut(Protocol, SocketAddr, SocketAddr) -> Option<SocketAddr> + Send>;
+type DestinationLookup =
+    Box<dyn FnMut(Protocol, SocketAddr, SocketAddr) -> Option<SocketAddr> + Send>;
 
 /// The settings of a [`DnsProxy`].
 pub struct ProxyOptions<'a> {
@@ -59,7 +60,8 @@ pub struct ProxyOptions<'a> {
 pub trait AddressSink: Send + Sync {
     /// Records a response to `client`. Returns a version to [`commit`](Self::commit), unless the
     /// addresses are already allowed.
-    fn record(&self, client: &DnsClient, scope: &NameScope, resolution: &Resolution) -> Option<u64>;
+    fn record(&self, client: &DnsClient, scope: &NameScope, resolution: &Resolution)
+    -> Option<u64>;
 
     /// Blocks until the addresses of `version` are allowed. Returns false if that fails.
     fn commit(&self, version: u64) -> bool;
@@ -146,14 +148,20 @@ impl DnsProxy {
             listen: options.listen.to_vec(),
             original_destination: Mutex::new(options.original_destination),
             local_server: options.local_server.map(DnsServer::handler),
-            reject_code: if options.rejects_with_nxdomain { ResponseCode::NXDomain } else { ResponseCode::Refused },
+            reject_code: if options.rejects_with_nxdomain {
+                ResponseCode::NXDomain
+            } else {
+                ResponseCode::Refused
+            },
             relays: Relays::new(),
             sink,
             connections: ClientLimiter::new(usize::MAX, MAX_CONNECTIONS),
-            queries: [MAX_PENDING_QUERIES, MAX_LARGE_QUERIES].map(|it| ClientLimiter::new(usize::MAX, it)),
+            queries: [MAX_PENDING_QUERIES, MAX_LARGE_QUERIES]
+                .map(|it| ClientLimiter::new(usize::MAX, it)),
             counts: Mutex::default(),
         });
-        let listeners = Listeners::start("dns-proxy", &shared, options.listen, heartbeat, async {})?;
+        let listeners =
+            Listeners::start("dns-proxy", &shared, options.listen, heartbeat, async {})?;
         Ok(Self { shared, listeners })
     }
 
@@ -186,7 +194,10 @@ impl DnsProxy {
 impl Proxy {
     fn client(&self, address: IpAddr) -> Option<(Arc<DnsClient>, Arc<Policies>)> {
         lock(&self.clients).iter().find_map(|it| {
-            Some((Arc::clone(it.by_address.get(&address)?), Arc::clone(&it.policies)))
+            Some((
+                Arc::clone(it.by_address.get(&address)?),
+                Arc::clone(&it.policies),
+            ))
         })
     }
 
@@ -195,9 +206,16 @@ impl Proxy {
             DnsTransport::Udp => Protocol::Udp,
             DnsTransport::Tcp => Protocol::Tcp,
         };
-        let local = self.listen.iter().find(|it| it.is_ipv4() == source.is_ipv4())?;
+        let local = self
+            .listen
+            .iter()
+            .find(|it| it.is_ipv4() == source.is_ipv4())?;
         let to = (*lock(&self.original_destination))(protocol, source, *local)?;
-        Some(Frontend { address: to.ip(), protocol, port: to.port() })
+        Some(Frontend {
+            address: to.ip(),
+            protocol,
+            port: to.port(),
+        })
     }
 
     /// Picks a server behind `to`. An open connection stays with its `current` one.
@@ -207,7 +225,11 @@ impl Proxy {
         let mut servers: Vec<_> = policies.dns_servers(plan, source, to).collect();
         servers.retain(|server| current.is_none_or(|it| it == server.address));
         let has_affinity = plan.frontends.get(&to).is_some_and(|it| it.has_affinity);
-        let choice = if has_affinity { client.mark } else { rand::random() };
+        let choice = if has_affinity {
+            client.mark
+        } else {
+            rand::random()
+        };
         let server = servers.swap_remove((choice as usize).checked_rem(servers.len())?);
         Some(Route {
             path: Path {
@@ -223,7 +245,12 @@ impl Proxy {
     }
 
     /// Applies the pod's filter and limits to a message.
-    fn check(&self, packet: &[u8], route: Option<Route>, transport: DnsTransport) -> QueryAction<ProxiedQuery> {
+    fn check(
+        &self,
+        packet: &[u8],
+        route: Option<Route>,
+        transport: DnsTransport,
+    ) -> QueryAction<ProxiedQuery> {
         let request = Message::from_vec(packet).ok();
         let request = request.filter(|it| it.message_type == MessageType::Query);
         let Some((route, request)) = route.zip(request) else {
@@ -239,7 +266,9 @@ impl Proxy {
                 return reject(&request, ResponseCode::NotImp);
             }
         };
-        let name = question.as_ref().map_or_else(String::new, |it| domain_name(it.name()));
+        let name = question
+            .as_ref()
+            .map_or_else(String::new, |it| domain_name(it.name()));
         if !server.enforced.allows(&name) {
             tracing::debug!(%source, name, "a policy refuses a DNS query");
             lock(&self.counts).refused += 1;
@@ -274,13 +303,19 @@ impl Proxy {
     }
 
     /// Counts a query, and returns its `response` once the addresses in it are allowed.
-    async fn complete(&self, query: &ProxiedQuery, mut response: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    async fn complete(
+        &self,
+        query: &ProxiedQuery,
+        mut response: Option<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
         let Route { client, server, .. } = &query.route;
         let version = (response.as_ref().zip(query.question.as_ref()))
             .and_then(|(response, question)| Resolution::parse(response, query.id, question))
             .and_then(|it| {
                 let scopes = server.scopes.iter();
-                scopes.filter_map(|scope| self.sink.record(client, scope, &it)).max()
+                scopes
+                    .filter_map(|scope| self.sink.record(client, scope, &it))
+                    .max()
             });
         if let Some(version) = version {
             let sink = Arc::clone(&self.sink);
@@ -303,7 +338,8 @@ impl Proxy {
             lock(&self.counts).failed += 1;
             return;
         };
-        let ((mut from_pod, to_pod), (mut from_server, mut to_server)) = (pod.split(), server.split());
+        let ((mut from_pod, to_pod), (mut from_server, mut to_server)) =
+            (pod.split(), server.split());
         let to_pod = tokio::sync::Mutex::new(to_pod);
         let (pending, answered) = (Mutex::new(Vec::<ProxiedQuery>::new()), Notify::new());
         let queries = async {
@@ -329,7 +365,8 @@ impl Proxy {
         let responses = async {
             loop {
                 let next = async {
-                    let mut response = read_message(&mut from_server, u16::MAX.into()).await.ok()?;
+                    let mut response =
+                        read_message(&mut from_server, u16::MAX.into()).await.ok()?;
                     let mut to_pod = to_pod.lock().await;
                     if let Some(query) = take_query(&pending, &response) {
                         answered.notify_one();
@@ -353,14 +390,21 @@ impl Proxy {
 /// Removes the oldest query that has the ID of `response`.
 fn take_query(pending: &Mutex<Vec<ProxiedQuery>>, response: &[u8]) -> Option<ProxiedQuery> {
     let mut pending = lock(pending);
-    let index = pending.iter().position(|it| response.starts_with(&it.id.to_be_bytes()))?;
+    let index = pending
+        .iter()
+        .position(|it| response.starts_with(&it.id.to_be_bytes()))?;
     Some(pending.remove(index))
 }
 
 impl DnsService for Proxy {
     type Pending = ProxiedQuery;
 
-    fn receive(&self, packet: &[u8], source: SocketAddr, transport: DnsTransport) -> QueryAction<ProxiedQuery> {
+    fn receive(
+        &self,
+        packet: &[u8],
+        source: SocketAddr,
+        transport: DnsTransport,
+    ) -> QueryAction<ProxiedQuery> {
         let route = (self.destination(source, transport))
             .and_then(|to| self.route(source.ip(), to, None))
             .filter(|it| it.is_local || transport == DnsTransport::Udp);
@@ -400,5 +444,7 @@ impl DnsService for Proxy {
 fn reject(request: &Message, code: ResponseCode) -> QueryAction<ProxiedQuery> {
     let mut response = error_response(request, code);
     response.metadata.recursion_available = true;
-    response.to_vec().map_or(QueryAction::Ignore, QueryAction::Reply)
+    response
+        .to_vec()
+        .map_or(QueryAction::Ignore, QueryAction::Reply)
 }

@@ -70,7 +70,8 @@ impl Relays {
     /// Closes the sockets that `plan` does not need.
     pub(super) fn retain(&self, plan: &DnsProxyPlan) {
         lock(&self.lasting).retain(|path, _| {
-            plan.cluster_servers.contains(&path.server) && plan.clients.iter().any(|it| it.mark == path.mark)
+            plan.cluster_servers.contains(&path.server)
+                && plan.clients.iter().any(|it| it.mark == path.mark)
         });
     }
 
@@ -90,7 +91,9 @@ impl Relays {
             return lock(&self.lasting).get(&path).cloned();
         }
         let mut transient = lock(&self.transient);
-        let (relay, queries) = transient.get_mut(&path).filter(|it| it.1 < QUERIES_PER_SOCKET)?;
+        let (relay, queries) = transient
+            .get_mut(&path)
+            .filter(|it| it.1 < QUERIES_PER_SOCKET)?;
         *queries += 1;
         relay.upgrade()
     }

@@ -5,7 +5,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_ir::{DirectionRules, DnsRule, PolicyAction, DomainSet, ExcludedPeers, PolicyPeers, PolicyPortRange, Protocol, RuleMatch};
+use viaduct_ir::{
+    DirectionRules, DnsRule, DomainSet, ExcludedPeers, PolicyAction, PolicyPeers, PolicyPortRange,
+    Protocol, RuleMatch,
+};
 use viaduct_model::cilium::{CiliumPeer, CiliumPolicy, CiliumRule, CiliumRules};
 use viaduct_model::{
     Cluster, NamedPort, ObjectName, Pod, PolicyRule, PortMatch, RulePeer, RulePort, Selector,
@@ -147,7 +150,9 @@ impl SubjectCompiler<'_> {
         specs: &[SelectingSpec<'_>],
     ) {
         let filters = rules.dns_rules.iter().filter(|it| it.names.is_some());
-        let filters: Vec<_> = filters.map(|it| (PolicyAction::Deny, it.servers.clone())).collect();
+        let filters: Vec<_> = filters
+            .map(|it| (PolicyAction::Deny, it.servers.clone()))
+            .collect();
         let group = |has_ports: bool| usize::from(!has_ports && !filters.is_empty());
         let mut allowed = [Vec::new(), Vec::new()];
         for rule in standard {
@@ -171,7 +176,11 @@ impl SubjectCompiler<'_> {
     }
 
     /// Compiles the `rules.dns` of `specs`. They restrict names only if the pod `is_isolated`.
-    pub(crate) fn dns_rules(&mut self, specs: &[SelectingSpec<'_>], is_isolated: bool) -> Vec<DnsRule> {
+    pub(crate) fn dns_rules(
+        &mut self,
+        specs: &[SelectingSpec<'_>],
+        is_isolated: bool,
+    ) -> Vec<DnsRule> {
         let mut all = Vec::new();
         for spec in specs {
             for rule in &spec.rules(self.direction).allow {
@@ -180,7 +189,7 @@ impl SubjectCompiler<'_> {
                 });
                 let any_name = (!rule.dns_ports.is_empty()).then_some((&rule.dns_ports, None));
                 for (ports, names) in filters.chain(any_name) {
-                    let servers = self.dns_servers(rule, ports).into_iter();
+                    let servers = self.dns_servers(rule, ports, names.is_some()).into_iter();
                     all.extend(servers.map(|servers| DnsRule {
                         servers,
                         names: names.clone(),
@@ -192,18 +201,27 @@ impl SubjectCompiler<'_> {
         all
     }
 
-    /// Compiles the servers of a rule that has `rules.dns` for `ports`. A range that includes port
-    /// 53 stands for that port, so that the proxy gets no other traffic.
-    pub(crate) fn dns_servers(&mut self, rule: &CiliumRule, ports: &[RulePort]) -> Vec<RuleMatch> {
+    /// Compiles the servers of a rule that has `rules.dns` for `ports`. Unless it `restricts` names,
+    /// a range that includes port 53 stands for that port, so that the proxy gets no other traffic.
+    pub(crate) fn dns_servers(
+        &mut self,
+        rule: &CiliumRule,
+        ports: &[RulePort],
+        restricts: bool,
+    ) -> Vec<RuleMatch> {
         let mut ports = ports.to_vec();
         ports.retain(|it| it.protocol != Protocol::Sctp);
         for port in &mut ports {
-            if matches!(port.which, PortMatch::Numbers(..=DNS_PORT, DNS_PORT..)) {
+            if !restricts && matches!(port.which, PortMatch::Numbers(..=DNS_PORT, DNS_PORT..)) {
                 port.which = PortMatch::Numbers(DNS_PORT, DNS_PORT);
             }
         }
         let mut all = self.with_ports(rule, Some(&ports), false);
-        all.retain(|it| !it.peers.iter().any(|it| matches!(it, PolicyPeers::Domains(_))));
+        all.retain(|it| {
+            !it.peers
+                .iter()
+                .any(|it| matches!(it, PolicyPeers::Domains(_)))
+        });
         all
     }
 
@@ -258,7 +276,10 @@ impl SubjectCompiler<'_> {
         {
             all.extend(dns_match(servers, ports));
         }
-        let mut caches = self.direction.select(&[][..], &self.pods.dns_caches).to_vec();
+        let mut caches = self
+            .direction
+            .select(&[][..], &self.pods.dns_caches)
+            .to_vec();
         caches.retain(|it| external.contains(&block((*it).into())));
         all.extend(dns_match(&caches, ports));
         // Only pods have named ports.

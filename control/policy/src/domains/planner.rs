@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use viaduct_fib::DNS_CLIENT_MARKS;
 use viaduct_ir::{
-DnsAccess, DnsClient, DnsProxyPlan, DnsRule, DomainSet, PodSets, Policies, PolicyPeers, Protocol,
+    DnsAccess, DnsClient, DnsProxyPlan, DnsRule, DomainSet, PodSets, Policies, PolicyPeers,
+    Protocol,
 };
 use viaduct_model::{ObjectName, Objects, Pod};
 
@@ -96,13 +97,26 @@ fn domains_by_pod(policies: &Policies) -> BTreeMap<IpAddr, BTreeSet<Arc<DomainSe
 }
 
 fn ports(policies: &Policies, pod: IpAddr) -> impl Iterator<Item = (u16, u16)> {
-    let ports = policies.dns_rules(pod).flat_map(|it| it.servers.ports.iter().flatten());
+    let ports = policies
+        .dns_rules(pod)
+        .flat_map(|it| it.servers.ports.iter().flatten());
     ports.map(|it| (it.first, it.last))
 }
 
 /// Evaluates the frontends and the `rules.dns` for one address of a pod.
 fn add_servers(client: &mut DnsClient, source: IpAddr, policies: &Policies, plan: &DnsProxyPlan) {
-    let frontends = plan.frontends.keys();
+    let may_use = |server: &SocketAddr| {
+        plan.cluster_servers.contains(server)
+            || client
+                .ports
+                .iter()
+                .any(|it| (it.0..=it.1).contains(&server.port()))
+    };
+    let frontends = plan
+        .frontends
+        .iter()
+        .filter(|it| it.1.servers.iter().any(may_use));
+    let frontends = frontends.map(|it| it.0);
     for &at in frontends.filter(|it| it.address.is_ipv4() == source.is_ipv4()) {
         if let Some(server) = policies.dns_servers(plan, source, at).next() {
             client.has_server |= at.protocol == Protocol::Udp;
@@ -110,12 +124,21 @@ fn add_servers(client: &mut DnsClient, source: IpAddr, policies: &Policies, plan
         }
     }
     let sets = &policies.sets;
-    client.has_server |= policies.dns_rules(source).any(|it| sample(it, sets).is_some());
-    let Some(egress) = policies.isolated.get(&source).and_then(|it| it.egress.as_ref()) else {
+    client.has_server |= policies
+        .dns_rules(source)
+        .any(|it| sample(it, sets).is_some());
+    let Some(egress) = policies
+        .isolated
+        .get(&source)
+        .and_then(|it| it.egress.as_ref())
+    else {
         return;
     };
     for rule in egress.dns_rules.iter().filter(|it| it.names.is_some()) {
-        let known = client.frontends.iter().map(|it| (it.0.protocol, it.1.address));
+        let known = client
+            .frontends
+            .iter()
+            .map(|it| (it.0.protocol, it.1.address));
         client.has_lifted_filter |= known.chain(sample(rule, sets)).any(|(protocol, server)| {
             rule.covers(sets, protocol, server)
                 && egress.dns_access(sets, protocol, server) == DnsAccess::All

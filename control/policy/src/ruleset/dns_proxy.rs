@@ -7,28 +7,38 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use ipnet::IpNet;
+use viaduct_fib::DNS_CLIENT_MARKS;
 use viaduct_ir::{DirectionRules, DnsAccess, DnsProxyPlan, Isolation, Policies, PolicyAction};
-use viaduct_nftables::Field::{CtStatus, Daddr, DaddrType, Dport, L4Proto, Saddr};
+use viaduct_nftables::Field::{CtStatus, Daddr, DaddrType, Dport, L4Proto, Mark, Saddr};
 use viaduct_nftables::{Chain, Element, Family, Key, Rule, Set, Table, Value};
 
 use super::base_chains::TO_HOST;
+use super::granted::FirstChains;
 use super::names::{AUDIT, for_family};
 use super::variant::{ChainVariant, PeerRole};
 
 /// The name of the chain that returns if a packet, before its DNAT, is a query for the proxy. It
 /// accepts all other packets.
 pub const SELECT_QUERIES: &str = "dns_proxy_select";
-/// The name of the chain that evaluates a query from the proxy, once it has the pod's address.
+/// The name of the chain that evaluates a query from the proxy, after NAT and with its mark.
 pub const CHECK_RELAYED_QUERY: &str = "dns_proxy_relayed";
 
 /// Adds the chains to `table`, which has the base chains.
-pub(super) fn fill(table: &mut Table, plan: &DnsProxyPlan) {
+pub(super) fn fill(table: &mut Table, plan: &DnsProxyPlan, chains: &FirstChains) {
     select_queries(table, plan);
     admit_queries(table, plan);
-    let [ingress, egress] =
-        [PeerRole::Client, PeerRole::Server].map(|it| ChainVariant::Request.dispatch_opposite(it));
+    let variant = ChainVariant::Request;
+    let ingress = variant.dispatch_opposite(PeerRole::Client);
     // After a DNAT, as for a `hostPort`, the server is not the one that the proxy has evaluated.
-    let egress = egress.map(|it| Rule::new().has_flag(CtStatus, Value::DNAT).then(&it));
+    let mask = DNS_CLIENT_MARKS.end - DNS_CLIENT_MARKS.start - 1;
+    let egress = plan.clients.iter().filter_map(|client| {
+        let chain = chains.get(&(*client.addresses.first()?, variant, PeerRole::Server))?;
+        let own = Rule::new().is(Mark.masked(mask), client.mark & mask);
+        Some(
+            own.has_flag(CtStatus, Value::DNAT)
+                .jump(variant.chain_name(*chain)),
+        )
+    });
     table.add_chain(
         CHECK_RELAYED_QUERY,
         Chain::new(ingress.into_iter().chain(egress)),

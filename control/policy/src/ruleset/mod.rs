@@ -139,7 +139,7 @@ impl PolicyRules {
         self.sets.pods.add_to(&mut table);
         table.add_set(PERMITTED, offload::permitted_marks(self.generation));
         if let Some(plan) = &self.policies.dns_proxy {
-            dns_proxy::fill(&mut table, plan);
+            dns_proxy::fill(&mut table, plan, &self.first_chains);
         }
         if self.policies.dns_proxy.is_some() || !self.sets.domains.by_set.is_empty() {
             table.merge(&DomainElements::default().table());
