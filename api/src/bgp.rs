@@ -76,7 +76,7 @@ impl fmt::Display for BgpSession {
         }
         match &self.bfd {
             Some(it) if it.up => {
-                write!(f, "; BFD detects a failure in {} ms", it.detection_time_ms)?
+                write!(f, "; BFD detects a failure in {} ms", it.detection_time_ms)?;
             }
             Some(_) => write!(f, "; BFD is down")?,
             None => {}

@@ -23,7 +23,11 @@ impl DomainSet {
     pub fn new(patterns: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let patterns = patterns.into_iter().map(|it| Box::<str>::from(it.as_ref()));
         let (wildcards, names) = patterns.partition(|it| it.contains('*'));
-        Self { names, wildcards, policy: None }
+        Self {
+            names,
+            wildcards,
+            policy: None,
+        }
     }
 
     /// Iterates over the patterns.
@@ -58,7 +62,10 @@ pub struct ResolvedName {
 
 impl From<&str> for ResolvedName {
     fn from(name: &str) -> Self {
-        Self { name: name.into(), scope: NameScope::All }
+        Self {
+            name: name.into(),
+            scope: NameScope::All,
+        }
     }
 }
 

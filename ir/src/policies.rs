@@ -68,7 +68,8 @@ pub struct DnsRule {
 impl DnsRule {
     /// Returns whether the rule applies to queries to `server`.
     pub fn covers(&self, sets: &PodSets, protocol: Protocol, server: SocketAddr) -> bool {
-        self.servers.matches(sets, server.ip(), Some((protocol, server.port())))
+        self.servers
+            .matches(sets, server.ip(), Some((protocol, server.port())))
     }
 }
 
@@ -84,7 +85,10 @@ impl DirectionRules {
 
     /// Returns the names that these egress rules let a pod query at `server`.
     pub fn dns_access(&self, sets: &PodSets, protocol: Protocol, server: SocketAddr) -> DnsAccess {
-        let rules = self.dns_rules.iter().filter(|it| it.covers(sets, protocol, server));
+        let rules = self
+            .dns_rules
+            .iter()
+            .filter(|it| it.covers(sets, protocol, server));
         let names: Vec<_> = rules.filter_map(|it| it.names.clone()).collect();
         let (regular, default) = if names.is_empty() {
             (&self.regular[..], Some(self.default_action))
@@ -100,7 +104,13 @@ impl DirectionRules {
     }
 
     /// Returns the action of the rule that accepts or denies a connection, if one does.
-    fn decide(&self, regular: &[(PolicyAction, RuleMatch)], sets: &PodSets, peer: IpAddr, port: (Protocol, u16)) -> Option<PolicyAction> {
+    fn decide(
+        &self,
+        regular: &[(PolicyAction, RuleMatch)],
+        sets: &PodSets,
+        peer: IpAddr,
+        port: (Protocol, u16),
+    ) -> Option<PolicyAction> {
         [&self.admin[..], regular].into_iter().find_map(|tier| {
             let first = tier.iter().find(|it| it.1.matches(sets, peer, Some(port)));
             first.map(|it| it.0).filter(|it| *it != PolicyAction::Pass)

@@ -288,7 +288,11 @@ fn restricted_queries_are_refused_and_fail_closed() {
         assert_eq!(code(transport, KUBE_DNS[0], "example.com"), Some(REFUSED));
     }
     assert_eq!(queries(&cluster.agents[0], "refused"), 2);
-    assert_eq!(code(Udp, dns_pod, "example.org"), Some(REFUSED), "without the Service");
+    assert_eq!(
+        code(Udp, dns_pod, "example.org"),
+        Some(REFUSED),
+        "without the Service"
+    );
     // Cilium's `*` is one label, and its names match neither pods nor nodes.
     let _node = cluster.nodes[1].namespace.serve("node", &[8080]);
     for (address, domain) in [

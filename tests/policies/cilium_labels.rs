@@ -53,7 +53,7 @@ fn labels_come_from_the_service_account_and_the_key() {
     let keys = "policies = true\ncilium_policies = true\ncilium_cluster_name = 'east'";
     let cluster = hosts.start_with_keys([(1, "web"), (1, "db")], keys);
     let [web, db] = &cluster.pods;
-    let _server = db.namespace.serve("db", &Vec::from_iter(81..=87));
+    let _server = db.namespace.serve("db", &(81..=87).collect::<Vec<_>>());
     let connects = |port: &u16| {
         let flow = web.namespace.flow(Tcp, socket_address(&db.v4(), *port), 0);
         flow.unwrap()

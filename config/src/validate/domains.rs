@@ -25,14 +25,20 @@ pub(super) fn domains(raw: &Domains, problems: &mut ErrorCollector<'_>) -> Domai
         max_per_pod: max_per_pod.unwrap_or(default.max_per_pod),
         max_per_namespace: max_per_namespace.unwrap_or(default.max_per_namespace),
         proxy_port: proxy_port.unwrap_or(default.proxy_port),
-        dns_service: raw.dns_service.as_ref().and_then(|it| service(it, problems)),
+        dns_service: raw
+            .dns_service
+            .as_ref()
+            .and_then(|it| service(it, problems)),
         rejects_with_nxdomain: choice(raw.reject_code.as_ref(), "reject_code", &codes, problems),
     }
 }
 
 fn service(text: &Text, problems: &mut ErrorCollector<'_>) -> Option<[String; 2]> {
     let is_label = |it: &str| {
-        !it.is_empty() && it.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        !it.is_empty()
+            && it
+                .bytes()
+                .all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
     };
     let parts = text.get_ref().split_once('/');
     let parts = parts.filter(|it| is_label(it.0) && is_label(it.1));

@@ -102,16 +102,13 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
     let policies = kubernetes::policies(table, services, slow_path.enabled, problems);
     let service_prefixes = kubernetes::service_prefixes(table, &networks, problems);
     let dns = dns::dns(root.dns.as_ref(), kubernetes.is_some(), &networks, problems);
-    let load_balancer = load_balancer::load_balancer(
-        root.load_balancer.as_ref(),
-        root.kubernetes.as_ref(),
-        load_balancer::ReservedAddresses {
-            networks: &networks,
-            underlay: &underlay,
-            routes: &routes,
-        },
-        problems,
-    );
+    let reserved = load_balancer::ReservedAddresses {
+        networks: &networks,
+        underlay: &underlay,
+        routes: &routes,
+    };
+    let load_balancer =
+        load_balancer::load_balancer(root.load_balancer.as_ref(), table, reserved, problems);
     Config {
         ingress: ingress::ingress(root.ingress.as_ref(), kubernetes.is_some(), problems),
         file: file.to_owned(),

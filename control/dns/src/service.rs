@@ -27,7 +27,11 @@ pub(crate) trait DnsService: Send + Sync + 'static {
     fn admit(&self, client: IpAddr) -> Option<ClientSlot>;
 
     /// Serves a whole TCP connection, or returns it for [`Self::receive`] to get its messages.
-    fn take_over(&self, stream: TcpStream, _client: SocketAddr) -> impl Future<Output = Option<TcpStream>> + Send {
+    fn take_over(
+        &self,
+        stream: TcpStream,
+        _client: SocketAddr,
+    ) -> impl Future<Output = Option<TcpStream>> + Send {
         std::future::ready(Some(stream))
     }
 

@@ -32,11 +32,17 @@ impl OriginalDestinations {
     }
 
     /// Returns the destination before DNAT of the flow that arrives from `client` at `local`.
-    pub fn get(&mut self, protocol: Protocol, client: SocketAddr, local: SocketAddr) -> Option<SocketAddr> {
+    pub fn get(
+        &mut self,
+        protocol: Protocol,
+        client: SocketAddr,
+        local: SocketAddr,
+    ) -> Option<SocketAddr> {
         let reply = ConntrackAttribute::CtaTupleReply(tuple(protocol, local, client));
         let family = NetfilterHeader::new(family_of(client), 0, 0);
         let message = NetfilterMessage::new(family, ConntrackMessage::Get(vec![reply]));
-        let mut request = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::from(message));
+        let mut request =
+            NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::from(message));
         request.header.flags = NLM_F_REQUEST;
         request.finalize();
         let mut bytes = vec![0; request.buffer_len()];

@@ -120,19 +120,26 @@ impl TableCompiler {
         // Only nftables redirects queries to the DNS proxy.
         let dns_rules = rules.map_or(&[][..], |it| &it.dns_rules);
         let has_domains = rules.is_some_and(|it| it.domains().next().is_some());
-        let plan = (self.policies.dns_proxy.iter()).filter(|_| has_domains || !dns_rules.is_empty());
+        let plan =
+            (self.policies.dns_proxy.iter()).filter(|_| has_domains || !dns_rules.is_empty());
         let servers = plan.flat_map(|it| &it.cluster_servers);
-        let ports = dns_rules.iter().flat_map(|it| it.servers.ports.iter().flatten());
+        let ports = dns_rules
+            .iter()
+            .flat_map(|it| it.servers.ports.iter().flatten());
         let dns_ports: BTreeSet<_> = (servers.map(|it| (Protocol::Udp, it.port(), it.port())))
             .chain(ports.map(|it| (it.protocol, it.first, it.last)))
             .collect();
         external
             .map(|peers| for_all_ports(peers, PolicyAction::Deny))
-            .chain(dns_ports.into_iter().map(|(protocol, first, last)| TableRule {
-                protocol: Some(protocol),
-                ports: first..=last,
-                ..for_all_ports(addresses(family), PolicyAction::Deny)
-            }))
+            .chain(
+                dns_ports
+                    .into_iter()
+                    .map(|(protocol, first, last)| TableRule {
+                        protocol: Some(protocol),
+                        ports: first..=last,
+                        ..for_all_ports(addresses(family), PolicyAction::Deny)
+                    }),
+            )
             .chain(tiers.flat_map(|((action, rule), is_admin)| {
                 self.flatten(family, protocol, rule, *action, is_admin)
             }))

@@ -59,7 +59,14 @@ fn encode(records: &[Record]) -> String {
             NameScope::Policy(policy) => Some(policy),
             NameScope::All | NameScope::Cilium => None,
         };
-        let line = Line(pod.namespace, pod.name, it.name.name, it.address, it.expires, policy);
+        let line = Line(
+            pod.namespace,
+            pod.name,
+            it.name.name,
+            it.address,
+            it.expires,
+            policy,
+        );
         serde_json::to_string(&line).unwrap_or_default() + "\n"
     });
     lines.collect()
@@ -67,7 +74,10 @@ fn encode(records: &[Record]) -> String {
 
 fn decode(line: &str) -> Option<Record> {
     let Line(namespace, pod, name, address, expires, policy) = serde_json::from_str(line).ok()?;
-    let pod = ObjectName { namespace, name: pod };
+    let pod = ObjectName {
+        namespace,
+        name: pod,
+    };
     let scope = policy.map_or(NameScope::All, NameScope::Policy);
     let learned = LearnedAddress {
         name: ResolvedName { name, scope },
@@ -183,7 +193,10 @@ mod tests {
     fn an_address_keeps_its_policy() {
         let text = include_str!("../../../tests/compat/version-1-scoped.domains");
         let records: Vec<_> = text.lines().filter_map(decode).collect();
-        assert_eq!(records[0].1.name.scope, NameScope::Policy("shop/web".into()));
+        assert_eq!(
+            records[0].1.name.scope,
+            NameScope::Policy("shop/web".into())
+        );
         assert_eq!(HEADER.to_owned() + &encode(&records), text);
     }
 

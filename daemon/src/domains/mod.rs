@@ -94,7 +94,8 @@ impl DomainPolicies {
         if let Some(Ok(proxy)) = self.proxy.get() {
             proxy.set_policies(&ruleset.policies);
         }
-        self.policies.send_replace(Some(Arc::clone(&ruleset.policies)));
+        self.policies
+            .send_replace(Some(Arc::clone(&ruleset.policies)));
     }
 
     fn start(&self, plan: &DnsProxyPlan) -> io::Result<DnsProxy> {
@@ -111,7 +112,9 @@ impl DomainPolicies {
             listen: &plan.listen,
             local_server: self.local_server.as_ref().map(|it| &it.server),
             rejects_with_nxdomain: self.config.rejects_with_nxdomain,
-            original_destination: Box::new(move |protocol, from, to| conntrack.get(protocol, from, to)),
+            original_destination: Box::new(move |protocol, from, to| {
+                conntrack.get(protocol, from, to)
+            }),
         };
         DnsProxy::start(options, self.store.clone(), beat)
     }
@@ -167,7 +170,11 @@ impl DomainPolicies {
                     resolved.scope = NameScope::Cilium;
                 }
             }
-            Lookup { resolved, address: it.address, has_expired }
+            Lookup {
+                resolved,
+                address: it.address,
+                has_expired,
+            }
         });
         names.collect()
     }

@@ -43,7 +43,10 @@ impl DomainStatus {
             addresses: state.learned.size(),
             evictions: state.learned.evictions(),
             problems: problems.chain(state.journal.problem()).collect(),
-            pod_problems: without_dns(config, plan).chain(lifted_filters(plan)).chain(at_limit(config, state)).collect(),
+            pod_problems: without_dns(config, plan)
+                .chain(lifted_filters(plan))
+                .chain(at_limit(config, state))
+                .collect(),
             tables: tables(config, state),
         }
     }
@@ -90,7 +93,9 @@ fn lifted_filters(plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
 fn without_dns(config: &DomainsConfig, plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
     let (cause, fix) = if plan.cluster_servers.is_empty() {
         let service = config.dns_service.as_ref().map(|it| it.join("/"));
-        let service = service.as_deref().unwrap_or("kube-system/kube-dns, or a similar one,");
+        let service = service
+            .as_deref()
+            .unwrap_or("kube-system/kube-dns, or a similar one,");
         (
             format!("the agent knows no Service {service} with a ready endpoint"),
             "set `dns_service` in [domains] to the cluster's DNS, and let the agent list it",

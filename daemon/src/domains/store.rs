@@ -159,9 +159,17 @@ impl Store {
 }
 
 impl AddressSink for Store {
-    fn record(&self, client: &DnsClient, scope: &NameScope, resolution: &Resolution) -> Option<u64> {
+    fn record(
+        &self,
+        client: &DnsClient,
+        scope: &NameScope,
+        resolution: &Resolution,
+    ) -> Option<u64> {
         let (pod, now) = (pod_name(client), now());
-        let name = ResolvedName { name: resolution.name.as_str().into(), scope: scope.clone() };
+        let name = ResolvedName {
+            name: resolution.name.as_str().into(),
+            scope: scope.clone(),
+        };
         // `now` is rounded down.
         let addresses = (resolution.addresses.iter())
             .map(|&(address, ttl)| (address, now + 1 + self.min_ttl.max(ttl.into())));

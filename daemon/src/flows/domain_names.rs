@@ -35,7 +35,10 @@ impl PeerNames {
     pub(super) fn label(&self, server: &mut FlowEndpoint) {
         if !self.all.names.is_empty() {
             let names = self.all.names.chunk_by(|a, b| a.name == b.name);
-            server.names = names.take(MAX_NAMES).map(|it| Arc::clone(&it[0].name)).collect();
+            server.names = names
+                .take(MAX_NAMES)
+                .map(|it| Arc::clone(&it[0].name))
+                .collect();
         }
     }
 }

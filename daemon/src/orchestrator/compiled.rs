@@ -78,8 +78,12 @@ impl ClusterCompiler {
         let host = host_entity(config);
         // A failed request yields no address.
         let has_changed = !host.is_empty() && self.host.replace(host) != self.host;
-        let caches = self.dns_caches.as_ref().and_then(|_| CacheCandidates::read());
-        let has_other_caches = caches.is_some_and(|it| self.dns_caches.replace(it) != self.dns_caches);
+        let caches = self
+            .dns_caches
+            .as_ref()
+            .and_then(|_| CacheCandidates::read());
+        let has_other_caches =
+            caches.is_some_and(|it| self.dns_caches.replace(it) != self.dns_caches);
         self.node_ports.refresh(config) || has_changed || has_other_caches
     }
 
@@ -149,8 +153,13 @@ impl ClusterCompiler {
         let containers = LocalPodAddresses::new(desired, &state.cluster);
         let former = (self.former).update(config, &state.cluster, &containers.addresses);
         let mut cluster = containers.apply_to(&state.cluster, &former);
-        let caches = (self.dns_caches).get_or_insert_with(|| CacheCandidates::read().unwrap_or_default());
-        caches.apply_to(&mut cluster, config, self.dns.update(config, &state.cluster));
+        let caches =
+            (self.dns_caches).get_or_insert_with(|| CacheCandidates::read().unwrap_or_default());
+        caches.apply_to(
+            &mut cluster,
+            config,
+            self.dns.update(config, &state.cluster),
+        );
         let host = self.host.get_or_insert_with(|| host_entity(config));
         cluster.host = (config.node.name.clone(), host.clone());
         let known = &mut self.policies;

@@ -204,7 +204,10 @@ impl LearnedAddresses {
 
     /// Returns the numbers of the `lists` that have each name. This is the slow part of
     /// [`Self::set_pod`], and needs no access to the store.
-    pub fn match_names(lists: &DomainLists, names: Vec<ResolvedName>) -> HashMap<ResolvedName, Vec<u32>> {
+    pub fn match_names(
+        lists: &DomainLists,
+        names: Vec<ResolvedName>,
+    ) -> HashMap<ResolvedName, Vec<u32>> {
         let numbers = |name: ResolvedName| (name.clone(), matching(lists, &name).collect());
         names.into_iter().map(numbers).collect()
     }
@@ -389,7 +392,11 @@ impl LearnedAddresses {
 
     /// Returns whether a pod has `name` in `toFQDNs`, where an address outlives its expiry.
     pub fn outlives_expiry(&self, pod: &ObjectName, name: &ResolvedName) -> bool {
-        let mut sets = self.pods.get(pod).into_iter().flat_map(|it| it.lists.values());
+        let mut sets = self
+            .pods
+            .get(pod)
+            .into_iter()
+            .flat_map(|it| it.lists.values());
         sets.any(|it| it.policy.is_some() && it.admits(name))
     }
 

@@ -40,7 +40,12 @@ impl DomainNumbers {
 }
 
 /// Returns the matches for the servers that the domain peers `set`, with this `number`, allow.
-pub(super) fn matches(variant: ChainVariant, family: Family, set: &DomainSet, number: u32) -> Vec<Rule> {
+pub(super) fn matches(
+    variant: ChainVariant,
+    family: Family,
+    set: &DomainSet,
+    number: u32,
+) -> Vec<Rule> {
     let [pod, peer] = [PeerRole::Client, PeerRole::Server].map(|it| variant.address(it, family));
     let key = [Constant(number), pod, peer];
     let [known, valid] = SETS.map(|set| Rule::new().in_set(key, for_family(set, family)));

@@ -135,7 +135,11 @@ fn compare(
 
 /// Returns whether `rules` allow the pattern at both ends of the port range.
 fn allows(rules: &DirectionRules, peer: IpAddr, (pattern, ports): Access<'_>) -> bool {
-    let names = [pattern.replace("**.", "_._.").replace('*', "_").as_str().into()];
+    let names = [pattern
+        .replace("**.", "_._.")
+        .replace('*', "_")
+        .as_str()
+        .into()];
     let no_pods = PodSets::default();
     [0, 1].into_iter().all(|end| {
         let port = ports.map(|it| (it.protocol, [it.first, it.last][end]));
