@@ -46,8 +46,11 @@ fn routes_survive_a_restart_but_no_power_loss(daemon: Daemon, subnet: &str) {
     sleep(Duration::from_millis(DETECTION_MS + 1000));
     agent.start();
     await_bfd(agent, DETECTION_MS);
+    let connections = || agent.log().matches("BGP session is established").count();
+    let before = connections();
     agent.reload(|it| it.replace("multiplier = 20", "multiplier = 21"));
     await_bfd(agent, DETECTION_MS + 300);
+    assert_eq!(connections(), before);
     assert_eq!((&*router.removals(), bfd(agent).failures), ("", 0));
 
     agent.namespace.run(
@@ -66,6 +69,21 @@ fn routes_survive_a_restart_but_no_power_loss(daemon: Daemon, subnet: &str) {
         let metrics = agent.namespace.http("http://127.0.0.1:7951/metrics", &[]);
         metrics.is_some_and(|(_, text)| text.contains("viaduct_bfd_session_up{peer=\"tor\"} 1"))
     });
+
+    // BIRD 2.0 treats AdminDown as a failure.
+    if daemon == Daemon::Frr {
+        let removals = router.removals();
+        agent.stop();
+        agent.edit_config("bfd_profile =", "#bfd =");
+        agent.start();
+        wait_for("BFD to end", || {
+            router
+                .output("vtysh --vty_socket $D -c 'show bfd peers'")
+                .contains("Status: down")
+        });
+        await_established(agent);
+        assert_eq!(router.removals(), removals);
+    }
 }
 
 #[test]

@@ -7,7 +7,9 @@ use crate::common::{TopologyBuilder, wait_for};
 #[test]
 fn a_hung_agent_keeps_its_routes_and_a_cease_removes_them() {
     let hosts = TopologyBuilder::<1>::new();
-    let router = Router::frr(&hosts.bed, &hosts.outside, "192.0.2.1", &[]);
+    // With this setting, FRR sends and accepts only the OPENs of RFC 9072.
+    let settings = ["extended-optional-parameters"];
+    let router = Router::frr(&hosts.bed, &hosts.outside, "192.0.2.1", &settings);
     service(&hosts.bed, "web", 7, "Cluster");
     let peer = peer("192.0.2.50", 65001, "hold_time_s = 6");
     let cluster = hosts.start_with_keys([], &format!("{POOL}{peer}"));

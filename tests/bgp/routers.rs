@@ -180,7 +180,7 @@ impl Router {
         self.spawn_speaker();
     }
 
-    fn output(&self, line: &str) -> String {
+    pub(super) fn output(&self, line: &str) -> String {
         String::from_utf8_lossy(&self.shell(line).output().expect("sh runs").stdout).into_owned()
     }
 

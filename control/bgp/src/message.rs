@@ -228,6 +228,15 @@ pub(crate) fn write_open(peer: &Peer, restarted: bool, output: &mut Vec<u8>) {
     write(&BgpMessage::Open(open), output);
 }
 
+/// Converts the result of [`write_open`] to the format of RFC 9072.
+pub(crate) fn extend_open(open: &mut Vec<u8>) {
+    const PARAMETERS: usize = HEADER_LEN + 9;
+    let length = open[PARAMETERS + 2];
+    let lengths = [255, 255, 0, length + 3, CAPABILITIES, 0, length];
+    open.splice(PARAMETERS..PARAMETERS + 3, lengths);
+    open[MARKER.len() + 1] += 4;
+}
+
 pub(crate) fn write_keepalive(output: &mut Vec<u8>) {
     write(&BgpMessage::KeepAlive, output);
 }

@@ -69,6 +69,11 @@ impl Session {
         }
     }
 
+    /// Makes a new session send its OPEN in the format of RFC 9072.
+    pub(crate) fn extend_open(&mut self) {
+        message::extend_open(&mut self.output);
+    }
+
     /// Returns whether both sides have accepted the session, and it has not ended.
     pub fn is_established(&self) -> bool {
         self.state == State::Established

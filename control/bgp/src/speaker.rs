@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -18,7 +18,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use crate::bfd;
 use crate::bfd::driver::{Driver, Monitor, Settings};
 use crate::connect::{SetMd5Key, connect};
-use crate::error::SessionError;
+use crate::error::{MALFORMED_OPEN, SessionError};
 use crate::link::Link;
 use crate::peer::Peer;
 use crate::route::{NextHops, Routes};
@@ -85,11 +85,12 @@ pub struct Speaker {
 }
 
 impl Speaker {
-    /// Starts the thread `bgp`, without peers.
+    /// Starts the thread `bgp`, without peers. It takes over the BFD sessions of the `previous`
+    /// agent's peers, so that [`set`](Self::set) either resumes them or turns them off.
     ///
     /// # Errors
     /// If the process is out of threads or file descriptors.
-    pub fn start(set_key: SetMd5Key) -> io::Result<Self> {
+    pub fn start(set_key: SetMd5Key, previous: &[Peer]) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
         let (started, handle) = std::sync::mpsc::channel();
         thread::Builder::new()
@@ -106,7 +107,7 @@ impl Speaker {
         let runtime = handle.recv().map_err(io::Error::other)??;
         Ok(Self {
             peers: BTreeMap::new(),
-            bfd: Driver::spawn(&runtime),
+            bfd: Driver::spawn(&runtime, bfd_settings(previous.iter())),
             runtime,
             set_key,
             _stop: stop,
@@ -118,32 +119,26 @@ impl Speaker {
     pub fn set(&mut self, peers: impl IntoIterator<Item = (Peer, Arc<Routes>)>) {
         let mut old = take(&mut self.peers);
         for (peer, routes) in peers {
+            // BFD applies its own settings, without a new BGP session.
+            if let Some(handle) = old.get_mut(&peer.address) {
+                handle.peer.bfd = peer.bfd;
+            }
             // A task ends by itself only if it panics.
             let is_usable = |it: &PeerHandle| it.peer == peer && !it.task.is_finished();
-            let handle = match old.remove(&peer.address).filter(is_usable) {
-                Some(handle) => {
-                    handle.routes.send_replace(Some(routes));
-                    handle
-                }
-                None => {
-                    let bfd = peer.bfd.map(|_| self.bfd.monitor.clone());
-                    PeerHandle::spawn(&self.runtime, peer, routes, self.set_key, bfd)
-                }
+            let handle = if let Some(handle) = old.remove(&peer.address).filter(is_usable) {
+                handle.routes.send_replace(Some(routes));
+                handle
+            } else {
+                let bfd = Some(self.bfd.monitor.clone());
+                PeerHandle::spawn(&self.runtime, peer, routes, self.set_key, bfd)
             };
             self.peers.insert(handle.peer.address, handle);
         }
         for removed in old.into_values() {
             drop(removed.cease());
         }
-        let with_bfd = self.peers.values().filter_map(|PeerHandle { peer, .. }| {
-            let settings = Settings {
-                profile: peer.bfd?,
-                source: peer.source,
-                restart_time: peer.restart_time.unwrap_or(0),
-            };
-            Some((peer.address.ip(), settings))
-        });
-        self.bfd.set(with_bfd.collect());
+        let peers = self.peers.values().map(|it| &it.peer);
+        self.bfd.set(bfd_settings(peers));
     }
 
     /// Asks the BFD peers to wait for the next agent. The future ends when they have agreed.
@@ -165,6 +160,18 @@ impl Speaker {
             let _ = task.await;
         }
     }
+}
+
+fn bfd_settings<'a>(peers: impl Iterator<Item = &'a Peer>) -> BTreeMap<IpAddr, Settings> {
+    let all = peers.filter_map(|peer| {
+        let settings = Settings {
+            profile: peer.bfd?,
+            source: peer.source,
+            restart_time: peer.restart_time.unwrap_or(0),
+        };
+        Some((peer.address.ip(), settings))
+    });
+    all.collect()
 }
 
 /// Makes `peer` remove the routes that it has kept for a stopped agent, by opening a session
@@ -210,6 +217,7 @@ impl PeerHandle {
             status: report,
             bfd,
             restarted: true,
+            extends_open: false,
             protocol_error: None,
             transport_error: None,
         };
@@ -234,6 +242,9 @@ struct PeerTask {
     bfd: Option<Monitor>,
     /// Whether no session has been established yet.
     restarted: bool,
+    /// Whether the OPEN has the format of RFC 9072. FRR with `extended-optional-parameters` takes
+    /// any other for malformed, so that error makes the formats alternate.
+    extends_open: bool,
     /// The latest NOTIFICATION of this outage. A router refuses connections for a while after one,
     /// and those failures must not hide the cause.
     protocol_error: Option<SessionError>,
@@ -258,6 +269,9 @@ impl PeerTask {
                 Err(error) => Err(error),
             };
             let Err(error) = result else { return };
+            if let (Some(code @ [1 | 2, _]), None) = (error.code, &error.reply) {
+                self.extends_open = !self.extends_open && code == MALFORMED_OPEN;
+            }
             let since = self.status.borrow().established;
             if since.is_some_and(|it| it.elapsed() >= STABLE_AFTER) {
                 delay = Duration::ZERO;
@@ -285,6 +299,9 @@ impl PeerTask {
             self.status.send_modify(|it| it.unaddressed_link = name);
         }
         let mut session = Session::new(peer, local, self.restarted, Instant::now());
+        if self.extends_open {
+            session.extend_open();
+        }
         let (peer, bfd) = (self.peer.clone(), self.bfd.clone());
         let readdressed = async {
             link?.changed(&peer, local).await;

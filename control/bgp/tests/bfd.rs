@@ -108,9 +108,9 @@ fn the_next_agent_resumes_the_session() {
 fn turning_bfd_off_is_no_failure() {
     let mut link = Link::up();
     link.sides[NODE].configure(None);
-    assert!(!link.sides[NODE].is_finished());
+    assert!(!link.sides[NODE].is_finished(link.now));
     link.run(10);
-    assert!(link.sides[NODE].is_finished());
+    assert!(link.sides[NODE].is_finished(link.now));
     assert_eq!(link.states(), [(false, 0); 2]);
 }
 

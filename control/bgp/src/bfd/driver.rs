@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -61,16 +62,18 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    pub(crate) fn spawn(runtime: &Handle) -> Self {
-        let wanted = watch::Sender::new(BTreeMap::new());
+    /// Starts the tasks with the previous agent's peers, which may still expect packets.
+    pub(crate) fn spawn(runtime: &Handle, peers: BTreeMap<IpAddr, Settings>) -> Self {
+        let wanted = watch::Sender::new(peers);
         let (reports, monitor) = watch::channel(BTreeMap::new());
         for wildcard in [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()] {
-            let task = FamilyTask {
+            let mut task = FamilyTask {
                 wildcard,
                 listener: None,
                 neighbors: BTreeMap::new(),
                 reports: reports.clone(),
             };
+            task.configure(&wanted.borrow());
             runtime.spawn(task.run(wanted.subscribe()));
         }
         Self {
@@ -172,7 +175,7 @@ impl FamilyTask {
     }
 
     fn configure(&mut self, wanted: &BTreeMap<IpAddr, Settings>) {
-        let is_ipv4 = self.wildcard.is_ipv4();
+        let (is_ipv4, known) = (self.wildcard.is_ipv4(), self.neighbors.len());
         for (&peer, settings) in wanted.iter().filter(|it| it.0.is_ipv4() == is_ipv4) {
             let source = settings.source.unwrap_or(self.wildcard);
             let neighbor = self.neighbors.entry(peer).or_insert_with(|| Neighbor {
@@ -188,6 +191,17 @@ impl FamilyTask {
         for (peer, it) in &mut self.neighbors {
             it.session.configure(wanted.get(peer).map(|it| it.profile));
         }
+        if self.neighbors.len() > known
+            && let Some(listener) = &self.listener
+            && socket::admit(&SockRef::from(listener), &self.peers()).is_err()
+        {
+            // The next poll tries again, and reports the error.
+            self.listener = None;
+        }
+    }
+
+    fn peers(&self) -> Vec<IpAddr> {
+        self.neighbors.keys().copied().collect()
     }
 
     /// Advances the sessions, and returns the next deadline. Nothing is sent without the listener,
@@ -195,7 +209,7 @@ impl FamilyTask {
     fn poll(&mut self, now: Instant) -> Option<Instant> {
         let mut error = None;
         if self.listener.is_none() && !self.neighbors.is_empty() {
-            match socket::listener(self.wildcard) {
+            match socket::listener(self.wildcard, &self.peers()) {
                 Ok(listener) => self.listener = Some(listener),
                 Err(why) => error = Some(format!("cannot listen on UDP port {PORT}: {why}")),
             }
@@ -208,7 +222,7 @@ impl FamilyTask {
                     ..Status::default()
                 },
             };
-            let stays = !neighbor.session.is_finished();
+            let stays = !neighbor.session.is_finished(now);
             report(&self.reports, peer, stays.then_some(status));
             stays
         });

@@ -115,8 +115,10 @@ impl Session {
     }
 
     /// Returns whether the session is turned off, and the peer has noticed or is unreachable.
-    pub fn is_finished(&self) -> bool {
-        self.state == State::AdminDown && self.received.is_none_or(|it| it.0.state != State::Up)
+    pub fn is_finished(&self, now: Instant) -> bool {
+        self.state == State::AdminDown
+            && self.listens_until.is_none_or(|it| now >= it)
+            && self.received.is_none_or(|it| it.0.state != State::Up)
     }
 
     /// Returns the report.
