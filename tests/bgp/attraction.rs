@@ -139,7 +139,7 @@ fn a_shutdown_hands_over_and_a_restart_does_not() {
 
     // A drained node stays a last resort, unless its host is known to stop.
     edit_node(bed, index + 1, |it| {
-        it["spec"]["unschedulable"] = true.into()
+        it["spec"]["unschedulable"] = true.into();
     });
     for state in ["running", "stopping"] {
         set_host_state(state);
@@ -161,6 +161,32 @@ fn a_shutdown_hands_over_and_a_restart_does_not() {
     await_only(&router, agents, &WEB, other);
     agents[index].stop();
     wait_for("the route to be withdrawn", || !has_route());
+}
+
+#[test]
+fn a_handover_skips_drained_nodes() {
+    let hosts = TopologyBuilder::<3>::new();
+    for n in 1..=8 {
+        service(&hosts.bed, &format!("web-{n}"), n, "Cluster");
+    }
+    let mut cluster = hosts.start_with_keys([], &POOL.replace("layer2 = false", ""));
+    for n in [1, 2] {
+        edit_node(&cluster.bed, n, |it| {
+            it["spec"]["unschedulable"] = true.into();
+        });
+    }
+    // An agent that has this Service has seen the cordons.
+    service(&cluster.bed, "last", 9, "Cluster");
+    let balancer = |agent: &TestAgent| agent.status().load_balancer.expect("it is on");
+    wait_for("the cordons", || {
+        cluster.agents.iter().all(|it| balancer(it).services == 9)
+    });
+    let [first, second, third] = &mut cluster.agents;
+    first.stop();
+    second.stop();
+    wait_for("all IPs on the third node", || {
+        balancer(third).announced.len() == 18
+    });
 }
 
 #[test]

@@ -127,6 +127,11 @@ impl<'a> Election<'a> {
                 .map(|it| attraction(self.config, it, own.node, self.facts, here));
             let elected = self.best(ip, eligible.iter());
             let others = eligible.iter().filter(|it| Some(it.id.name()) != elected);
+            // A drained node may be down already, and still count as live.
+            let staying = others.clone().filter(|it| !is_drained(it.node));
+            let next = self
+                .best(ip, staying)
+                .or_else(|| self.best(ip, others.clone()));
             let roles = &mut share.roles;
             if !matches!(mine, Attraction::Withdrawn(_)) {
                 roles.reachable.insert(address);
@@ -135,7 +140,7 @@ impl<'a> Election<'a> {
                     let owner = self.best(ip, absent.iter().chain([&own]));
                     let host = owner.and_then(|it| live.absent.get(it));
                     roles.inherited.extend(host.map(|it| (address, *it)));
-                } else if self.best(ip, others.clone()) == Some(me) {
+                } else if next == Some(me) {
                     roles.next_in_line.insert(address);
                 }
                 if mine == Attraction::Preferred || !eligible.iter().any(|it| self.relieves(ip, it))
@@ -160,7 +165,7 @@ impl<'a> Election<'a> {
                 (Attraction::Withdrawn(why) | Attraction::LastResort(why), _) => why.to_owned(),
                 _ if !self.config.layer2 => "`layer2` is off".to_owned(),
                 (_, Some(other)) => format!("{other} is elected"),
-                (_, None) => "the agent waits for its gossip peers".to_owned(),
+                (_, None) => "the agent waits for its datapath or gossip peers".to_owned(),
             };
             share
                 .reasons

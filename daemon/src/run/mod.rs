@@ -33,7 +33,8 @@ use self::initial_state::{
     recover, start_encryption, start_gossip,
 };
 use self::shutdown::{
-    abort_startup, announce_exit, apply_exit_policy, await_exit, exit_result, unless_stopped,
+    abort_startup, announce_exit, apply_exit_policy, await_exit, end_resumed_sessions, exit_result,
+    unless_stopped,
 };
 use crate::bgp::BgpManager;
 use crate::cni::CniHandler;
@@ -83,25 +84,29 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         let startup = StartupNote::new(&config.runtime.directory, node);
         let mut cluster = cluster::start(config)?;
         let bgp = BgpManager::load(config);
-        let mut whole = match &mut cluster {
-            None => config.clone(),
-            Some(cluster) => tokio::select! {
-                biased;
-                () = stop.wait() => {
-                    bgp.prepare_exit(config, None).await;
-                    return Ok(());
-                }
-                whole = await_cluster(cluster, config, &startup, &bgp) => whole?,
-            },
+        let complete = async {
+            let mut whole = match &mut cluster {
+                None => config.clone(),
+                Some(cluster) => await_cluster(cluster, config, &startup, &bgp).await?,
+            };
+            cluster::adopt_vtep_macs(&mut whole).await?;
+            Ok(whole)
         };
-        cluster::adopt_vtep_macs(&mut whole).await?;
+        let completed = unless_stopped(&mut stop, Box::pin(complete)).await;
+        let Ok(Some(whole)) = completed else {
+            end_resumed_sessions(config, &bgp).await;
+            return completed.map(drop);
+        };
         let result = Box::pin(serve(
             &whole,
-            (cluster, install_cni, startup, bgp),
+            (cluster, install_cni, startup, bgp.clone()),
             &mut stop,
             hang_up,
         ))
         .await;
+        if result.is_err() {
+            end_resumed_sessions(config, &bgp).await;
+        }
         remove_runtime_files(&config.runtime, node);
         // The file records the network namespace of the attached programs, so keep it while any
         // remain.
@@ -181,8 +186,7 @@ async fn serve(
     let encryption = EncryptionManager::new(config)?;
     let gossip = start_gossip(&desired, addresses, &encryption, cluster_state.as_ref())?;
 
-    let services = ServiceMaps::new(config);
-    let (publisher, readers) = FibPublisher::new();
+    let (services, (publisher, readers)) = (ServiceMaps::new(config), FibPublisher::new());
     let router = start_router(config, &readers)?;
     let sources = (gossip.as_ref(), cluster_state.as_ref());
     let merged = Arc::new(initial_merge(&mut options, &desired, addresses, sources));
@@ -207,7 +211,7 @@ async fn serve(
     };
     let started = unless_stopped(stop, Box::pin(starting)).await;
     let Ok(Some(agent)) = started else {
-        bgp.prepare_exit(config, None).await;
+        end_resumed_sessions(config, &bgp).await;
         let parts = (router, &encryption);
         return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
     };
@@ -221,7 +225,7 @@ async fn serve(
         Orchestrator::new(desired, control.clone(), others, announcer, found, hang_up)?;
     let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
     let (departures, departure) = watch::channel(None);
-    let watched = (changes.states(), departure.clone());
+    let watched = (changes.states(), departure.clone(), services.clone());
     let balancer = l2_announcer::run(handle.clone(), watched, control.clone(), report);
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
     let nodes = handle.as_ref().map(GossipHandle::nodes);
@@ -250,8 +254,6 @@ async fn serve(
     };
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
     finish_takeover(&router, &handler.orchestrator.states().borrow());
-    // The start frees about 15 MB of temporary data.
-    trim_heap();
     let supervisor = notify_ready(config);
 
     let mut failure = None;
@@ -286,6 +288,8 @@ fn start_router(config: &Config, readers: &FibReaderFactory) -> anyhow::Result<S
 /// Announces that the agent is ready, by notifying systemd, printing to stdout and writing to the
 /// log. Returns the systemd notifier for later updates.
 fn notify_ready(config: &Config) -> SystemdNotifier {
+    // The start has freed about 15 MB of temporary data.
+    trim_heap();
     let supervisor = SystemdNotifier::from_env();
     supervisor.notify("READY=1");
     // Stdout may be closed.

@@ -12,6 +12,7 @@ use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
 use viaduct_router::WorkerLiveness;
 
+use crate::bgp::BgpManager;
 use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::current_netns;
 use crate::datapath::shared_router::SharedRouter;
@@ -59,6 +60,13 @@ pub(super) async fn announce_exit(
         tokio::time::sleep(HANDOVER_TIME).await;
     }
     handler.bgp.prepare_exit(config, departure).await;
+}
+
+/// Prepares the BGP sessions for an exit during startup.
+pub(super) async fn end_resumed_sessions(config: &Config, bgp: &BgpManager) {
+    let stops = config.bgp.is_some() && SystemdNotifier::from_env().is_host_stopping().await;
+    bgp.prepare_exit(config, stops.then_some(Departure::Certain))
+        .await;
 }
 
 /// Waits until a panic has ended a worker or another essential thread, and returns a description of

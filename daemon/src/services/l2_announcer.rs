@@ -18,6 +18,7 @@ use viaduct_kubernetes::LbStatusUpdates;
 use viaduct_model::{Cluster, ObjectName, ObjectRef, Problem};
 use viaduct_netlink::Kernel;
 
+use super::maps::ServiceMaps;
 use super::pmtu_relay::PmtuRelay;
 use crate::load_balancer::attraction::{Departure, LocalFacts};
 use crate::load_balancer::{
@@ -36,6 +37,11 @@ const REPAIR: Duration = Duration::from_secs(15);
 /// How long updates are collected before they are processed together. Batching helps because
 /// endpoint changes come in bursts.
 const DEBOUNCE: Duration = Duration::from_millis(20);
+/// How long the election waits for the datapath to get a new frontend or backend. A node whose
+/// rules are stuck must still announce the IPs that it serves.
+const PROGRAMMING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same limit for a starting agent, which also loads the Services' eBPF programs.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a node waits after startup before it announces any load-balancer IP. The first delay
 /// applies if the node sees a live peer, and the second if it sees none. Without a delay, the node
@@ -67,17 +73,19 @@ pub(crate) struct L2AnnouncerStatus {
 /// node is elected as the announcing node.
 pub(crate) async fn run(
     gossip: Option<GossipHandle>,
-    (mut states, mut departure): (
+    (mut states, mut departure, maps): (
         watch::Receiver<StateSnapshot>,
         watch::Receiver<Option<Departure>>,
+        ServiceMaps,
     ),
-    (status, agent): (StatusHandle, AgentHandle),
+    (kernel, agent): (StatusHandle, AgentHandle),
     report: watch::Sender<Arc<L2AnnouncerStatus>>,
 ) -> Infallible {
     let (mut backends, mut routed) = (BackendTracker::default(), None);
     let mut nodes = gossip.map(|it| it.nodes());
     let mut balancer = L2Controller::default();
     let started = Instant::now();
+    let mut waiting_since = None;
     loop {
         let state = states.borrow_and_update().clone();
         let config = state.desired;
@@ -85,6 +93,17 @@ pub(crate) async fn run(
             && cluster_state.synced
             && config.config().load_balancer.is_some()
         {
+            let departs = departure.borrow().is_some();
+            if departs || maps.await_frontends(state.services.as_deref()).await {
+                waiting_since = None;
+                balancer.has_datapath = true;
+            } else if !balancer.has_datapath {
+                // The announcer listens meanwhile, because a rolling update stops the next agent.
+                balancer.has_datapath = started.elapsed() >= STARTUP_TIMEOUT;
+            } else if waiting_since.get_or_insert_with(Instant::now).elapsed() < PROGRAMMING_TIMEOUT
+            {
+                continue;
+            }
             let nodes = nodes.as_mut().map(|it| it.borrow_and_update().clone());
             let me = &config.config().node.name;
             let joined = nodes.as_ref().is_none_or(|nodes| {
@@ -94,12 +113,12 @@ pub(crate) async fn run(
             let inputs = ElectionInputs {
                 live: live_nodes(config.config(), &cluster_state.cluster, nodes.as_ref()),
                 backends: backends.update(config.config(), &cluster_state),
-                facts: LocalFacts::new(&status.get(), *departure.borrow_and_update()),
+                facts: LocalFacts::new(&kernel.get(), *departure.borrow_and_update()),
                 bgp: config.config().bgp.clone(),
                 cluster: cluster_state.cluster,
                 assigned: state.assigned,
                 balancer: config.config().load_balancer.clone(),
-                joined,
+                joined: joined && balancer.has_datapath,
             };
             let new = balancer.reconcile(config.config(), inputs, &states).await;
             if routed.as_ref() != Some(&balancer.routed) {
@@ -114,6 +133,9 @@ pub(crate) async fn run(
                 }
                 changed
             });
+            if !balancer.has_datapath {
+                continue;
+            }
         }
         tokio::select! {
             Ok(()) = states.changed() => sleep(DEBOUNCE).await,
@@ -134,7 +156,7 @@ struct ElectionInputs {
     backends: NodeBackends,
     facts: LocalFacts,
     live: LiveNodes,
-    /// Whether this node has been running long enough to have discovered its peers.
+    /// Whether this node has its datapath, and has had time to discover its peers.
     joined: bool,
 }
 
@@ -157,6 +179,8 @@ impl ElectionInputs {
 
 #[derive(Default)]
 struct L2Controller {
+    /// Whether the wait for the first Services to reach the datapath is over.
+    has_datapath: bool,
     /// The inputs from which `outcome` was computed.
     inputs: Option<ElectionInputs>,
     outcome: L2AnnouncerStatus,
@@ -211,12 +235,12 @@ impl L2Controller {
         faults.extend(self.announce(config));
         faults.extend(self.publish(config).await);
         faults.extend(self.relay.as_ref().and_then(|it| it.fault.clone()));
-        let mut status = self.outcome.clone();
-        status.faults = faults;
-        status
+        let mut outcome = self.outcome.clone();
+        outcome.faults = faults;
+        outcome
             .announced
             .extend(self.announcer.iter().flat_map(Announcer::adopted));
-        status
+        outcome
     }
 
     /// Allocates the IPs and runs the election. Returns the nodes that can receive each IP.
@@ -295,7 +319,7 @@ impl L2Controller {
     /// Returns the error message if that fails.
     fn announce(&mut self, config: &Config) -> Option<String> {
         let here = &self.roles.elected;
-        let roles = [here, &self.roles.standby, &self.roles.next_in_line];
+        let roles = [&self.roles.reachable, &self.roles.standby];
         if self.announcer.is_none() && roles.iter().any(|it| !it.is_empty()) {
             match Announcer::start(config.underlay.interface.clone()) {
                 Ok(announcer) => self.announcer = Some(announcer),
@@ -312,7 +336,7 @@ impl L2Controller {
     /// Adds routes to the configured routing table for the load-balancer IPs that this node can
     /// serve. Returns the error message if that fails.
     async fn publish(&mut self, config: &Config) -> Option<String> {
-        if self.published.is_some_and(|at| at.elapsed() < REPAIR) {
+        if !self.has_datapath || self.published.is_some_and(|at| at.elapsed() < REPAIR) {
             return None;
         }
         let table = config.load_balancer.as_ref()?.route_table;

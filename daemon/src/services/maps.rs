@@ -99,12 +99,17 @@ impl ServiceMaps {
         }
     }
 
-    /// Waits briefly until nftables and the maps have all frontends of `services`, and returns
-    /// whether they do. A connection that arrives earlier gets no DSR.
+    /// Waits briefly until nftables and the maps have all frontends of `services`, and the first
+    /// local backend of each. Returns whether they do. A connection that arrives earlier is dropped,
+    /// or gets no DSR.
     pub(crate) async fn await_frontends(&self, services: Option<&Services>) -> bool {
         let mut programmed = self.programmed.subscribe();
         let has_all = programmed.wait_for(|programmed| {
-            services.is_none_or(|it| changes(programmed, it).all(|(_, old, _)| old.is_some()))
+            let mut changed = services.into_iter().flat_map(|it| changes(programmed, it));
+            changed.all(|(_, old, new)| {
+                let is_local = new.is_some_and(|it| !it.local_backends.is_empty());
+                old.is_some_and(|it| !is_local || !it.local_backends.is_empty())
+            })
         });
         (tokio::time::timeout(PROGRAMMING_TIMEOUT, has_all).await).is_ok()
     }

@@ -62,7 +62,7 @@ pub struct AnnouncerRoles {
     pub inherited: BTreeMap<IpAddr, IpAddr>,
     /// The IPs whose traffic the node can deliver to a backend.
     pub reachable: BTreeSet<IpAddr>,
-    /// The IPs for which this node would be elected without the announcing node.
+    /// The IPs that this node adopts if the announcing node hands them over.
     pub next_in_line: BTreeSet<IpAddr>,
     /// Whether the agent is stopping, and other nodes should take its IPs over.
     pub hands_over: bool,
