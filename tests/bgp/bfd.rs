@@ -69,21 +69,6 @@ fn routes_survive_a_restart_but_no_power_loss(daemon: Daemon, subnet: &str) {
         let metrics = agent.namespace.http("http://127.0.0.1:7951/metrics", &[]);
         metrics.is_some_and(|(_, text)| text.contains("viaduct_bfd_session_up{peer=\"tor\"} 1"))
     });
-
-    // BIRD 2.0 treats AdminDown as a failure.
-    if daemon == Daemon::Frr {
-        let removals = router.removals();
-        agent.stop();
-        agent.edit_config("bfd_profile =", "#bfd =");
-        agent.start();
-        wait_for("BFD to end", || {
-            router
-                .output("vtysh --vty_socket $D -c 'show bfd peers'")
-                .contains("Status: down")
-        });
-        await_established(agent);
-        assert_eq!(router.removals(), removals);
-    }
 }
 
 #[test]
@@ -97,10 +82,11 @@ fn frr_over_ipv4() {
 }
 
 #[test]
-fn a_taken_port_is_reported_and_routed_packets_are_ignored() {
+fn a_taken_port_routed_packets_and_removal_are_handled() {
     let hosts = TopologyBuilder::<1>::new();
-    let cluster = hosts.start_with_keys([], &keys("192.0.2.50").replace("bfd_profile =", "#bfd ="));
-    let [agent] = &cluster.agents;
+    let mut cluster =
+        hosts.start_with_keys([], &keys("192.0.2.50").replace("bfd_profile =", "#bfd ="));
+    let [agent] = &mut cluster.agents;
     let bind = || UdpSocket::bind("0.0.0.0:3784").expect("a free port");
     let (other, router) = (agent.namespace.enter(bind), cluster.outside.enter(bind));
     agent.reload(|it| it.replace("#bfd =", "bfd_profile ="));
@@ -114,7 +100,7 @@ fn a_taken_port_is_reported_and_routed_packets_are_ignored() {
         router.set_ttl(ttl).expect("a socket");
         router.send_to(&packet, "192.0.2.1:3784").expect("sent");
     };
-    let [admin_down, down, init] = [0, 1, 2];
+    let [admin_down, down, init, up] = [0, 1, 2, 3];
     for (ttl, failures) in [(254, 0), (255, 1)] {
         wait_for("BFD", || {
             send(init, 255);
@@ -125,4 +111,17 @@ fn a_taken_port_is_reported_and_routed_packets_are_ignored() {
         await_problem(agent, "the peer has turned BFD off");
         assert_eq!(bfd(agent).failures, failures);
     }
+
+    // An agent without BFD turns the inherited session off, and never reports a failure.
+    agent.stop();
+    agent.edit_config("bfd_profile =", "#bfd =");
+    let mut reply = [0; 24];
+    router.set_nonblocking(true).expect("a socket");
+    while router.recv(&mut reply).is_ok() {}
+    agent.start();
+    wait_for("a reply", || {
+        send(up, 255);
+        router.recv(&mut reply).is_ok()
+    });
+    assert_eq!(reply[1] >> 6, admin_down);
 }
