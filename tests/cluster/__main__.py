@@ -20,6 +20,7 @@ import helm
 import joining
 import memif_pod
 import migration
+import node_local_dns
 import policy_suites
 import scale
 import services
@@ -108,6 +109,7 @@ def arguments():
     inside = commands.add_parser("exec", help="run a command in one of its machines: control, node-1, node-2...")
     inside.add_argument("machine")
     commands.add_parser("domains", help="check policies with domain names; needs `up --install helm`")
+    commands.add_parser("dns-cache", help="check policies beside a node-local cache; needs `up --install helm`")
     commands.add_parser("bgp", help="check BGP against BIRD; needs `up --install helm`")
     commands.add_parser("workers", help="check that workers forward under a policy; needs `up --af-xdp`")
     commands.add_parser("shop", help="check the map and generated policies; writes target/shop.svg")
@@ -252,6 +254,8 @@ def main():
             audit.report(cluster, said.minutes)
         case "domains":
             return e2e.summary(check.domains(cluster))
+        case "dns-cache":
+            return e2e.summary(check.specs({"policies work beside a DNS cache": node_local_dns.check(cluster)}))
         case "bgp":
             return e2e.summary(check.bgp(cluster))
         case "shop":

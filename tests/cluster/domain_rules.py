@@ -162,7 +162,7 @@ def run(cluster):
     return [f"{client.name}: {fault}" for client in clients for fault in client.faults]
 
 
-def check(cluster):
+def check(cluster, steps=run):
     """Returns the faults. Needs an installation by Helm, and leaves the CRDs and `policies.cilium` on."""
     control, crd = cluster.control, cluster.folder / "cilium-crd.json"
     crd.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": [cilium_crd(*it) for it in CILIUM_KINDS]}))
@@ -173,7 +173,7 @@ def check(cluster):
     try:
         account = control.kubectl_command("-n", NAMESPACE, "get", "serviceaccount", "default")
         wait_for("the namespace's ServiceAccount", lambda: control.succeeds(*account))
-        return run(cluster)
+        return steps(cluster)
     except Failure as failure:
         return [str(failure)]
     finally:
