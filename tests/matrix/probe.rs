@@ -10,7 +10,7 @@ use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use super::axes::PodKind;
 use super::cluster::Cluster;
 use super::findings::Fault;
-use super::model::{Client, Family, Path, Target, Traffic};
+use super::model::{Client, Family, PODS, Path, Target, Traffic};
 use crate::common::{Flow, Reply, SMALL};
 
 /// The length of a message that needs three packets.
@@ -66,6 +66,34 @@ impl Probe {
         let flow = self.flow.expect("a route");
         if self.path.traffic != Traffic::Tcp {
             flow.socket.send(b"\n").expect("a sent datagram");
+        }
+    }
+
+    /// Prints the sockets at both ends of a failed flow, and the nodes' drops.
+    pub(super) fn print_state(&self, cluster: &Cluster) {
+        let local = self
+            .flow
+            .as_ref()
+            .ok()
+            .and_then(|it| it.socket.local_addr().ok()?.as_socket());
+        let client = local.map(|it| (self.path.client, "sport", it.port()));
+        let server = self.first.as_ref().map(|reply| {
+            let pod = PODS.iter().find(|it| it.1 == reply.server);
+            (
+                pod.map_or(Client::External, |it| Client::Pod(it.1)),
+                "dport",
+                reply.source.port(),
+            )
+        });
+        println!("{}: {}", cluster.combination, self.path);
+        for (end, side, port) in client.into_iter().chain(server) {
+            let sockets = cluster
+                .namespace(end)
+                .run(&format!("ss -tunioH {side} = :{port}"));
+            println!("{end:?}: {sockets}");
+        }
+        for agent in &cluster.topology.agents {
+            println!("{}", agent.command("drops").1);
         }
     }
 

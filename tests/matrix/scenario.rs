@@ -63,6 +63,7 @@ pub(super) fn run(combination: Combination) -> Findings {
         scenario.round("after the first policy");
         scenario.check_datapaths();
     }
+    scenario.phase = "before the event";
     scenario.check_dns();
     scenario.check_predictions();
     scenario.event();
@@ -186,7 +187,12 @@ impl Scenario {
         for (outcome, probe) in concurrently(probes, |mut it| (check(&mut it, cluster), it)) {
             match outcome {
                 Ok(()) => passed.push(probe),
-                Err((fault, detail)) => self.fail(fault, Some(probe.path), &detail),
+                Err((fault, detail)) => {
+                    if self.findings.failures.is_empty() {
+                        probe.print_state(&self.cluster);
+                    }
+                    self.fail(fault, Some(probe.path), &detail);
+                }
             }
         }
         passed
