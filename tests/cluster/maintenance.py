@@ -7,18 +7,23 @@ import sys
 import images
 from machines import wait_for
 
+from control import ADDRESSES as ROUTER
+
 NAME = "maintenance"
 # Outside the nodes' subnet, so only BGP routes lead there.
 ADDRESSES = {"Cluster": "10.93.0.8", "Local": "10.93.0.9"}
 # Connects to each address until its input ends. The timeout is below TCP's first retransmission, so one lost SYN
 # counts. A reset comes after the handshake, and is the end of an open connection that the router has moved.
+# Each connection binds an unused port. The router is its own client, and would otherwise split a connection over two
+# nodes, which leaves a half-closed socket in the pod for the next user of the port.
 CLIENT = """
-import collections, json, select, socket, sys
-counts = {address: collections.Counter() for address in sys.argv[1:]}
+import collections, itertools, json, select, socket, sys
+source, ports = sys.argv[1], itertools.count(int(sys.argv[2]))
+counts = {address: collections.Counter() for address in sys.argv[3:]}
 while not select.select([sys.stdin], [], [], 0.05)[0]:
     for address, count in counts.items():
         try:
-            socket.create_connection((address, 80), timeout=0.9).close()
+            socket.create_connection((address, 80), 0.9, (source, next(ports))).close()
             count["connected"] += 1
         except ConnectionResetError:
             count["reset"] += 1
@@ -56,9 +61,9 @@ def manifest():
     return json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
 
 
-def under_traffic(control, name, event):
+def under_traffic(control, name, event, first_port):
     """Calls `event` while the client runs, and returns the faults."""
-    command = control.command(sys.executable, "-c", CLIENT, *ADDRESSES.values())
+    command = control.command(sys.executable, "-c", CLIENT, ROUTER[0], first_port, *ADDRESSES.values())
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         event()
         counts = json.loads(client.communicate()[0])
@@ -106,6 +111,6 @@ def check(control, nodes):
             request = ("curl", "--fail-early", "--max-time", "3", "--noproxy", "*", "--header", "Connection: close")
             request += (f"http://{address}/hostname?[1-20]",)
             wait_for(f"responses from {address}", lambda words=request: control.succeeds(*words))
-        return under_traffic(control, "rolling update", update) + under_traffic(control, "drain", drain)
+        return under_traffic(control, "rolling update", update, 2000) + under_traffic(control, "drain", drain, 17000)
     finally:
         kubectl("delete", "-f", "-", input=manifest())
