@@ -124,6 +124,18 @@ fn the_dns_service_is_found_under_other_names() {
 }
 
 #[test]
+fn a_query_may_come_from_the_vxlan_port() {
+    let cluster = Topology::with_kube_dns("");
+    let app = &cluster.pods[0];
+    cluster.allow_domains("", &["*.example.com"]);
+    let range = "/proc/sys/net/ipv4/ip_local_port_range";
+    (app.namespace.enter(|| std::fs::write(range, "8472 8472"))).expect("a port range");
+    for server in KUBE_DNS {
+        assert_eq!(code(app, server, "a.example.com"), Some(0), "{server}");
+    }
+}
+
+#[test]
 fn keys_select_the_dns_service_and_the_reject_code() {
     let keys = "[domains]\ndns_service = 'shop/main'\nreject_code = 'nxdomain'\n";
     let cluster = Topology::with_kube_dns(&format!("{CILIUM}{keys}"));

@@ -115,7 +115,7 @@ fn nftables_beside_kube_proxy() {
 }
 
 /// Like [`table`], with the features that the input files leave out: encryption, a source grant, a
-/// failed bandwidth limit, a pod on the SNAT address, and the DNS proxy.
+/// failed bandwidth limit, a pod on the SNAT address, a routed pool, and the DNS proxy.
 fn table_with_rare_rules(more: &str) -> Table {
     let mut options = options(&format!("cilium_policies = true\n{more}[encryption]\n"));
     for pod in options.ports.iter_mut().filter(|it| it.network == 0) {
@@ -126,10 +126,9 @@ fn table_with_rare_rules(more: &str) -> Table {
             burst_bits: 1 << 20,
         });
     }
-    let rules = options
-        .fallback
-        .as_mut()
-        .and_then(|it| it.policies.as_mut());
+    let fallback = options.fallback.as_mut().unwrap();
+    fallback.routed_prefixes = vec!["198.51.100.0/24".parse().unwrap()];
+    let rules = fallback.policies.as_mut();
     let policies = Arc::make_mut(&mut Arc::make_mut(rules.unwrap()).policies);
     let proxy = Arc::make_mut(policies.dns_proxy.get_or_insert_default());
     proxy.listen = vec!["10.244.1.0:18053".parse().unwrap()];

@@ -69,8 +69,15 @@ fn manual_help_and_examples_use_no_old_name() {
     let (spellings, mut problems) = (old_spellings(), Vec::new());
     for (source, text) in &texts {
         for line in text.lines().take_while(|it| *it != "## Old names") {
-            // These are a drop reason and a source file.
-            let line = line.replace("no_slow_path", "").replace("hooks.bpf", "") + " ";
+            // These are a drop reason, a source file and a DNS response code.
+            let others = [
+                "no_slow_path",
+                "hooks.bpf",
+                r#"`reject_code`**. Default: `"refused"`"#,
+            ];
+            let line = others
+                .iter()
+                .fold(format!("{line} "), |line, it| line.replace(it, ""));
             let found = spellings.iter().filter(|it| line.contains(*it));
             problems.extend(found.map(|old| format!("{source}: {old}: {line}")));
         }

@@ -19,6 +19,7 @@ use crate::options::NetworkOptions;
 pub(super) const RECEIVED: &str = "untracked";
 const BETWEEN_PODS: &str = "between_pods";
 const UNMARKED: &str = "unmarked";
+const SENT_VXLAN: &str = "sent_vxlan";
 const FLOW_MARKS: &str = "flow_marks";
 
 /// Adds the chains that exempt VXLAN and pod-to-pod packets from conntrack.
@@ -28,11 +29,21 @@ pub(super) fn fill(table: &mut Table, network: &NetworkOptions, has_policies: bo
     let unmarked = within_cluster(network).map(|it| it.goto(BETWEEN_PODS));
     table.add_chain(UNMARKED, Chain::new(unmarked));
     table.add_chain(RECEIVED, received(network));
-    let sent_vxlan = Rule::new().is(UdpDport, network.udp_port).notrack();
+    table.add_chain(SENT_VXLAN, sent_vxlan(network));
+    let sent_vxlan = Rule::new().is(UdpDport, network.udp_port).goto(SENT_VXLAN);
     table.add_chain(
         "untracked_out",
         Chain::filter(Hook::Output, priority::RAW, [sent_vxlan]),
     );
+}
+
+/// Returns the chain for the host's packets to the VXLAN port. A local pod can have that port too,
+/// and a reply to it may need reverse NAT.
+fn sent_vxlan(network: &NetworkOptions) -> Chain {
+    let to_pods = network.own_addresses().map(Family::of).map(|family| {
+        (Rule::new().is_any_of(Daddr(family), of_family(&network.pod_prefixes, family))).accept()
+    });
+    Chain::new(to_pods.chain([Rule::new().notrack()]))
 }
 
 /// Returns the base chain for received packets. Replies that an eBPF program passes to the kernel
