@@ -101,3 +101,9 @@ spec:
   parentRefs: [{name: edge}]
   hostnames: [broken.example]
   rules: [{backendRefs: [{name: missing, port: 80}]}]
+---
+# No node announces this IP, whichever wins the elections.
+apiVersion: v1
+kind: Service
+metadata: {name: withheld, namespace: shop}
+spec: {type: LoadBalancer, externalTrafficPolicy: Local, clusterIPs: [10.96.0.99], ports: [{port: 80}]}
