@@ -493,6 +493,6 @@ fn snat_works_on_a_node_without_pods_and_never_uses_a_pods_address() {
             .run("nft list chain inet viaduct translated");
         rules
             .lines()
-            .any(|it| it.ends_with("drop") && !it.contains("packets 0"))
+            .any(|it| it.contains("no-snat-address") && !it.contains("packets 0"))
     });
 }
