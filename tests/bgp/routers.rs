@@ -197,7 +197,14 @@ impl Router {
     /// Returns the numbers of the nodes to which the router forwards `prefix`.
     pub(super) fn next_hops(&self, prefix: &str) -> Vec<u8> {
         let route = match self.daemon {
-            Daemon::GoBgp => self.paths(prefix),
+            // GoBGP lists all paths. A router uses those with the shortest AS_PATH.
+            Daemon::GoBgp => {
+                let table = self.paths(prefix);
+                let paths = table.lines().filter(|it| it.contains(prefix));
+                let length = |path: &str| path.split(' ').flat_map(str::parse::<u32>).count();
+                let shortest = paths.clone().map(length).min();
+                paths.filter(|it| Some(length(it)) == shortest).collect()
+            }
             _ => self.output(&format!("ip -{} route show {prefix}", version(prefix))),
         };
         (1..=3)
