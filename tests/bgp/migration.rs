@@ -35,7 +35,7 @@ fn check(objects: &str) -> (bool, String) {
 
 #[test]
 fn objects_become_chart_values() {
-    let (is_good, report) = check(OBJECTS);
+    let (is_good, report) = check(&OBJECTS.replace("minimumTtl", "echoMode: true, minimumTtl"));
     assert!(is_good && report.contains(VALUES), "{report}");
     for text in [
         "create the Secret \"bgp-tor\"",

@@ -24,7 +24,7 @@ spec:
 apiVersion: metallb.io/v1beta1
 kind: BFDProfile
 metadata: {name: fast}
-spec: {receiveInterval: 100, transmitInterval: 200, detectMultiplier: 4, passiveMode: true, echoMode: true, minimumTtl: 254}
+spec: {receiveInterval: 100, transmitInterval: 200, detectMultiplier: 4, passiveMode: true, minimumTtl: 254}
 ---
 apiVersion: metallb.io/v1beta1
 kind: Community
