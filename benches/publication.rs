@@ -8,7 +8,7 @@
     reason = "sizes and counts far below 2^52"
 )]
 
-#[path = "../fib/tests/common/mod.rs"]
+#[path = "../router/fib/tests/common/mod.rs"]
 mod common;
 
 use std::hint::black_box;

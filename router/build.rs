@@ -5,12 +5,12 @@ mod compile;
 fn main() {
     println!("cargo:rerun-if-changed=bpf");
     compile::compile("bpf/hooks.bpf.c", "hooks.bpf.o");
-    compile::compile("bpf/udp_flows.bpf.c", "udp_flows.bpf.o");
-    compile::compile("bpf/memif_leases.bpf.c", "memif_leases.bpf.o");
-    compile::compile("bpf/memif_tap.bpf.c", "memif_tap.bpf.o");
-    compile::compile("bpf/sockets.bpf.c", "sockets.bpf.o");
-    compile::compile("bpf/dsr.bpf.c", "dsr.bpf.o");
-    compile::compile("bpf/dsr_conntrack.bpf.c", "dsr_conntrack.bpf.o");
-    compile::compile("bpf/encryption.bpf.c", "encryption.bpf.o");
-    compile::compile("bpf/confinement.bpf.c", "confinement.bpf.o");
+    compile::compile("bpf/services/udp_flows.bpf.c", "udp_flows.bpf.o");
+    compile::compile("bpf/workers/memif_leases.bpf.c", "memif_leases.bpf.o");
+    compile::compile("bpf/workers/memif_tap.bpf.c", "memif_tap.bpf.o");
+    compile::compile("bpf/services/sockets.bpf.c", "sockets.bpf.o");
+    compile::compile("bpf/dsr/dsr.bpf.c", "dsr.bpf.o");
+    compile::compile("bpf/dsr/dsr_conntrack.bpf.c", "dsr_conntrack.bpf.o");
+    compile::compile("bpf/encryption/encryption.bpf.c", "encryption.bpf.o");
+    compile::compile("bpf/encryption/confinement.bpf.c", "confinement.bpf.o");
 }

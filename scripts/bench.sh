@@ -92,7 +92,7 @@ run_bench() {
     publication) cargo_bench bench viaduct-benches --bench "$1" ;;
     counts) counts "${@:2}" ;;
     failover) measure failover ;;
-    update) cargo_bench bench viaduct-agent --bench update ;;
+    update) cargo_bench bench viaduct-reconciler --bench update ;;
     burst) measure burst ;;
     cluster)
         setup "${cluster_packages[@]}"

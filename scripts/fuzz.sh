@@ -8,10 +8,10 @@ fuzz() { # SECONDS|keep|seed TARGET...
         return
     fi
     local targets=("${@:2}") target crate optimised=()
-    [ ${#targets[@]} -gt 0 ] || mapfile -t targets < <(ls fuzz/corpus)
+    [ ${#targets[@]} -gt 0 ] || mapfile -t targets < <(ls tests/fuzz/corpus)
     for target in "${targets[@]}"; do
-        [[ $target =~ ^[a-z-]+$ && -d fuzz/corpus/$target ]] ||
-            die "unknown fuzz target '$target'; choose from: $(cd fuzz/corpus && echo *)"
+        [[ $target =~ ^[a-z-]+$ && -d tests/fuzz/corpus/$target ]] ||
+            die "unknown fuzz target '$target'; choose from: $(cd tests/fuzz/corpus && echo *)"
     done
     for crate in encap fib ir router; do
         optimised+=(--config "profile.dev.package.viaduct-$crate.opt-level=1")
@@ -35,9 +35,9 @@ fuzz_target() { # SECONDS|keep TARGET
     mkdir -p "$found" "$bad"
     export VIADUCT_FUZZ_TARGET=$2
     if [ "$1" = keep ]; then
-        $binary -merge=1 -artifact_prefix="$bad/" "fuzz/corpus/$2" "$found"
+        $binary -merge=1 -artifact_prefix="$bad/" "tests/fuzz/corpus/$2" "$found"
     elif $binary -max_total_time="$1" -max_len=$longest -timeout=30 -print_final_stats=1 \
-        -artifact_prefix="$bad/" "$found" "fuzz/corpus/$2" 2>"$log"; then
+        -artifact_prefix="$bad/" "$found" "tests/fuzz/corpus/$2" 2>"$log"; then
         echo "fuzzed $2 for $1 seconds: $(sed -n 's/^stat::number_of_executed_units: *//p' "$log") inputs, no failures"
     else
         tail -n 100 "$log"

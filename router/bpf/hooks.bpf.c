@@ -5,7 +5,7 @@
 // Large steps are global (`__noinline`) functions, which the verifier checks once. Inlined, they
 // are checked again for every state of the caller, and Linux 7.3 then takes twelve seconds to load
 // these programs.
-#include "tc.bpf.c"
-#include "xdp.bpf.c"
+#include "tc/tc.bpf.c"
+#include "xdp/xdp.bpf.c"
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -1,4 +1,4 @@
-//! Tests that bulk flows move from the workers to the fast path (`router/bpf/flow_handover.h`).
+//! Tests that bulk flows move from the workers to the fast path (`router/bpf/workers/flow_handover.h`).
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};

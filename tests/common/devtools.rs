@@ -1,4 +1,4 @@
-//! Drives headless Chromium through its DevTools protocol. The tests in `map/` include this file.
+//! Drives headless Chromium through its DevTools protocol. The tests in `cli/map/` include this file.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdout, Command, Stdio};

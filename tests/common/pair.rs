@@ -126,7 +126,7 @@ impl NodePair {
     }
 
     /// Returns the packets that the first node's fast path has forwarded from a port. They are the
-    /// first field of the BPF map `port_counters` (`router/bpf/counters.h`).
+    /// first field of the BPF map `port_counters` (`router/bpf/monitor/counters.h`).
     fn fast_path_rx_packets(&self, port: u32) -> u64 {
         let attachments = self.attachments(0).into_iter();
         let program = attachments

@@ -1,4 +1,4 @@
-//! Tests the flow table (`router/bpf/flow_table.h`): clashing ports, a full table, expiry, and
+//! Tests the flow table (`router/bpf/flow/flow_table.h`): clashing ports, a full table, expiry, and
 //! upgrades from the releases without it.
 
 mod capacity;

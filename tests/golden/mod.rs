@@ -1,6 +1,6 @@
 //! Golden files for the names that running agents expose: JSON fields, metrics and pinned maps.
 //!
-//! The golden tests that need no kernel are unit tests: `daemon/src/orchestrator/golden.rs`
+//! The golden tests that need no kernel are unit tests: `control/daemon/src/orchestrator/golden.rs`
 //! (nftables), `cli/src/commands/golden.rs` (flags) and `config/src/golden.rs` (keys). `./dev
 //! golden` renews all files in `tests/golden/expected/`.
 

@@ -1,5 +1,5 @@
 //! Tests the fast path under network policies: its verdicts, the kernel's takeover of the
-//! connections that they opened, and one-way UDP. See `router/bpf/policy.h`.
+//! connections that they opened, and one-way UDP. See `router/bpf/policy/policy.h`.
 
 mod fixture;
 

@@ -1,5 +1,5 @@
 //! Tests that isolated pods stay isolated while the nftables table is missing
-//! (`router/bpf/interlock.h`).
+//! (`router/bpf/policy/interlock.h`).
 
 use std::thread::sleep;
 use std::time::Duration;

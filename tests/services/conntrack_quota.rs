@@ -1,4 +1,4 @@
-//! Tests the pods' quota in the conntrack table (`control/agent/src/ruleset/conntrack_quota.rs`).
+//! Tests the pods' quota in the conntrack table (`control/reconciler/src/ruleset/conntrack_quota.rs`).
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! Tests the UDP flows that the fast path opens. See `router/bpf/udp_flows.bpf.c`.
+//! Tests the UDP flows that the fast path opens. See `router/bpf/services/udp_flows.bpf.c`.
 
 mod parity;
 

@@ -13,17 +13,22 @@ const ALLOWED: &[(&str, &str)] = &[
     ("viaduct", "cli"),
     (
         "cli",
-        "daemon agent api config encap gossip kubernetes map model netlink pktgen process router",
+        "daemon reconciler api config encap gossip kubernetes map migrate model netlink pktgen \
+         process router",
     ),
     (
         "daemon",
-        "agent api balancer bgp cni config dns encap fib ir gossip kubernetes model mounts \
+        "reconciler api balancer bgp cni config dns encap fib ir gossip kubernetes model mounts \
          netlink nftables policy process router services wireguard",
+    ),
+    (
+        "migrate",
+        "api config daemon ir kubernetes model process services",
     ),
     ("map", "api model process"),
     ("ingress", "api config kubernetes model process"),
     (
-        "agent",
+        "reconciler",
         "config gossip netlink nftables policy services fib ir encap mounts",
     ),
     ("dns", "kubernetes model ir"),
@@ -49,10 +54,10 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mounts", ""),
     ("benches", "router fib encap"),
     ("compare", "pktgen router wireguard encap"),
-    ("fuzz", "fuzz-parsers agent gossip router fib ir encap"),
+    ("fuzz", "fuzz-parsers reconciler gossip router fib ir encap"),
     (
         "fuzz-parsers",
-        "agent api balancer bgp cni config encap ir gossip kubernetes model netlink policy \
+        "reconciler api balancer bgp cni config encap ir gossip kubernetes model netlink policy \
          services",
     ),
 ];
@@ -66,7 +71,7 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ),
     ("model services policy", "tokio kube k8s-openapi"),
     (
-        "agent gossip kubernetes dns ingress balancer bgp",
+        "reconciler gossip kubernetes dns ingress balancer bgp",
         "xsk-rs aya rtnetlink",
     ),
     ("netlink nftables", "xsk-rs aya kube k8s-openapi"),

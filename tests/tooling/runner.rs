@@ -66,7 +66,7 @@ if __name__"#;
         });
         let unit = serde_json::json!({
             "reason": "compiler-artifact", "profile": { "test": true },
-            "executable": root.join("unit"), "manifest_path": root.join("fib/Cargo.toml"),
+            "executable": root.join("unit"), "manifest_path": root.join("router/fib/Cargo.toml"),
             "target": { "kind": ["lib"], "name": "fib" },
         });
         fs::create_dir(root.join("fib")).expect("a directory");
@@ -136,7 +136,7 @@ fn names_select_tests_and_an_unknown_name_is_an_error() {
     for (arguments, wanted_code, wanted) in [
         ("overlay", 0, "\n1 passed, 0 failed\n"),
         ("overlay::", 0, "\n2 passed, 0 failed\n"),
-        ("overlay::unit", 0, "fib/src::overlay::unit"),
+        ("overlay::unit", 0, "router/fib/src::overlay::unit"),
         ("--ignored bench", 0, "output of bench"),
         ("bench", 1, "no test matches bench"),
         ("good typo", 1, "no test matches typo"),

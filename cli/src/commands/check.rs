@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use serde_json::{Value, json};
-use viaduct_agent::UnderlayAddresses;
 use viaduct_api::finding::Finding;
 use viaduct_config::Config;
-use viaduct_daemon::migrate::{self, MigrationOptions};
 use viaduct_daemon::preflight::{check_cluster, check_host, policy_warnings};
+use viaduct_migrate::MigrationOptions;
 use viaduct_process::config::{RuntimeDirArgs, load, load_for_cluster};
 use viaduct_process::escape;
+use viaduct_reconciler::UnderlayAddresses;
 
 use super::ingress::proxy_path;
 use crate::output::json::FormatArgs;
@@ -80,7 +80,7 @@ impl CheckArgs {
 /// # Errors
 /// Fails if an object is refused, or if the input cannot be read completely.
 fn check_migration(options: &MigrationOptions, format: FormatArgs) -> anyhow::Result<()> {
-    let report = migrate::check(options)?;
+    let report = viaduct_migrate::check(options)?;
     if format.is_json() {
         format.write_json(&report)?;
     } else {

@@ -1,6 +1,6 @@
 {{/*
 Returns, as JSON, the keys of [bgp] in `table` and the names of the password Secrets in `secrets`.
-daemon/src/migrate/bgp/mod.rs has the same list of keys.
+control/migrate/src/bgp/mod.rs has the same list of keys.
 */}}
 {{- define "viaduct.bgp" -}}
 {{- $keys := dict

@@ -1,4 +1,4 @@
-//! Writes the map from which the tc programs pick backends (`router/bpf/backends.h`).
+//! Writes the map from which the tc programs pick backends (`router/bpf/services/backends.h`).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Packet capture: the eBPF programs copy matching packets into a ring buffer
-//! (`router/bpf/capture.h`).
+//! (`router/bpf/monitor/capture.h`).
 
 use std::io;
 use std::net::IpAddr;

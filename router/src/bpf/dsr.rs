@@ -1,5 +1,5 @@
 //! Loads the direct server return (DSR) program, and defines its map types. Mirrors
-//! `router/bpf/dsr.bpf.c`.
+//! `router/bpf/dsr/dsr.bpf.c`.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,5 +1,5 @@
 //! Loads the encryption programs, and defines their map types. Mirrors
-//! `router/bpf/encryption_maps.h`.
+//! `router/bpf/encryption/encryption_maps.h`.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,7 +33,7 @@ const LOOKUP: &str = "viaduct_vxlan_lookup";
 pub(crate) const OWNER_THIS_NODE: u32 = 1;
 pub(crate) const OWNER_PEER: u32 = 2;
 
-/// The maps that `router/bpf/confinement.bpf.c` uses.
+/// The maps that `router/bpf/encryption/confinement.bpf.c` uses.
 const CONFINEMENT_MAPS: [&str; 7] = [
     "counters",
     "destinations",

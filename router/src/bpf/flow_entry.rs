@@ -1,4 +1,4 @@
-//! The key and the entry of the flow table (`router/bpf/flow_entry.h`).
+//! The key and the entry of the flow table (`router/bpf/flow/flow_entry.h`).
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,6 @@
 //! Selects the flows that yield their entries when the flow table is under pressure.
 //!
-//! A share is under pressure well before its limit (`router/bpf/flow_table.h`), which leaves room for
+//! A share is under pressure well before its limit (`router/bpf/flow/flow_table.h`), which leaves room for
 //! the flows that open until the next sweep. It gives up only its excess, the oldest flows first.
 //! Once the table is half full, the other shares' finished flows yield too.
 //!

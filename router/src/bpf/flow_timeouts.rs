@@ -9,7 +9,7 @@ use super::flow_entry::{END_DONE, END_FIN, END_OPEN, END_RESET, END_SYN, FlowEnt
 pub(super) const SECOND_NS: u64 = 1_000_000_000;
 /// The duration after which conntrack takes a UDP flow for a stream.
 pub(super) const UDP_STREAM_NS: u64 = 2 * SECOND_NS;
-/// The fixed timeouts. The last two must match `router/bpf/flow_table.h`.
+/// The fixed timeouts. The last two must match `router/bpf/flow/flow_table.h`.
 const UNOWNED_CLOSED: u32 = 2;
 const UNOWNED: u32 = 4;
 const NAT: u32 = 60;

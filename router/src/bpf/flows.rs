@@ -1,4 +1,4 @@
-//! The flows and counters that the eBPF programs report (`router/bpf/flows.h`).
+//! The flows and counters that the eBPF programs report (`router/bpf/monitor/flows.h`).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const OUTCOMES: [&str; 16] = [
     "trunk-full",
 ];
 
-/// Identifies a unidirectional flow. Mirrors `struct flow_key` in `router/bpf/trace.h`.
+/// Identifies a unidirectional flow. Mirrors `struct flow_key` in `router/bpf/monitor/trace.h`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, FromBytes, IntoBytes)]
 pub struct FlowKey {

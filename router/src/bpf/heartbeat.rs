@@ -12,7 +12,7 @@ use crate::error::RouterError;
 use crate::tick::Tick;
 
 /// The size of one worker's slot in the heartbeat map, which is two cache lines
-/// (`struct worker_heartbeat` in `router/bpf/heartbeat.h`).
+/// (`struct worker_heartbeat` in `router/bpf/workers/heartbeat.h`).
 const SLOT_BYTES: usize = 128;
 /// The byte offsets of two counters within a worker's slot in the heartbeat map. Each counter
 /// numbers the accounting rounds, which are the periods over which the quotas on queued packets
@@ -118,7 +118,7 @@ impl WorkerHeartbeat {
         }
     }
 
-    /// Reports followers as sent (`router/bpf/flow_handover.h`).
+    /// Reports followers as sent (`router/bpf/workers/flow_handover.h`).
     pub(crate) fn count_followers(&self, sent: u32) {
         self.add(FOLLOWERS_SENT_OFFSET, sent);
     }

@@ -89,10 +89,10 @@ use self::udp_flows::UdpFlows;
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
 
-/// The number of port IDs that the maps can hold. Must match `router/bpf/fib.h`.
+/// The number of port IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.
 const MAX_PORTS: u32 = 4096;
 
-/// The number of next hop IDs that the maps can hold. Must match `router/bpf/fib.h`.
+/// The number of next hop IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.
 const MAX_NEXT_HOPS: u32 = 65536;
 
 /// XDP mode of a device.

@@ -1,4 +1,4 @@
-//! Offloads the NAT of busy Service connections to the fast path (`router/bpf/nat_offload.h`). The
+//! Offloads the NAT of busy Service connections to the fast path (`router/bpf/services/nat_offload.h`). The
 //! eBPF programs report candidate connections. For each one, the agent installs in the fast path
 //! the same address rewrites that the kernel applies.
 

@@ -1,4 +1,4 @@
-//! The connections that the fast path opens for external clients (`router/bpf/nodeport.h`).
+//! The connections that the fast path opens for external clients (`router/bpf/services/nodeport.h`).
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! Tells the fast path about changes of the nftables rules (`router/bpf/revalidation.h`).
+//! Tells the fast path about changes of the nftables rules (`router/bpf/flow/revalidation.h`).
 
 use super::BpfDatapath;
 use super::mirror::MapOps;

@@ -1,5 +1,5 @@
 //! Loads the socket load balancing programs, and defines their map types. Mirrors
-//! `router/bpf/sockets.bpf.c`.
+//! `router/bpf/services/sockets.bpf.c`.
 
 use std::collections::BTreeMap;
 use std::io;

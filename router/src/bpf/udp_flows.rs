@@ -1,4 +1,4 @@
-//! Loads and configures the program that opens UDP flows (`router/bpf/udp_flows.bpf.c`).
+//! Loads and configures the program that opens UDP flows (`router/bpf/services/udp_flows.bpf.c`).
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd};

@@ -1,5 +1,5 @@
 //! Attaches the netfilter program that drops what would evade required encryption
-//! (`router/bpf/confinement.bpf.c`).
+//! (`router/bpf/encryption/confinement.bpf.c`).
 
 use std::error::Error;
 use std::fs;

@@ -194,7 +194,7 @@ impl EncryptionSteering {
     }
 
     /// Returns the function with which the worker of the TAP device `index` starts a round of its
-    /// queue (`router/bpf/encryption_queue.h`).
+    /// queue (`router/bpf/encryption/encryption_queue.h`).
     pub fn round_starter(&self, index: u32) -> Box<dyn Fn(u32) + Send> {
         let queues = self.programs.queues.clone();
         Box::new(move |round| queues.start_round(index, round))

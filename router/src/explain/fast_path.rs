@@ -1,5 +1,5 @@
-//! Predicts whether the fast path forwards a packet, by modelling `router/bpf/tc_pod.h`.
-//! `fuzz/src/fast_path.rs` compares the prediction with the real programs.
+//! Predicts whether the fast path forwards a packet, by modelling `router/bpf/tc/tc_pod.h`.
+//! `tests/fuzz/src/fast_path.rs` compares the prediction with the real programs.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -152,7 +152,7 @@ fn inner_frame<'a>(frame: &'a [u8], outer: &OuterHeaders) -> Result<&'a [u8], Fa
     }
 }
 
-/// Checks that the eBPF programs can parse the packet (`parse_packet` in `router/bpf/parse.h`).
+/// Checks that the eBPF programs can parse the packet (`parse_packet` in `router/bpf/base/parse.h`).
 fn check_parsable(frame: &[u8], packet: &IpPacket) -> Result<(), FastPathMiss> {
     let kind = Ethernet::parse(frame).map_or(0, |header| header.ether_type);
     if !matches!(kind, ethernet::IPV4 | ethernet::IPV6) {

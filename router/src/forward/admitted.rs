@@ -1,5 +1,5 @@
 //! Forwards the packets to which an eBPF program has applied the flow table: those that a policy
-//! allows, and those with a NAT (`router/bpf/admission.h`).
+//! allows, and those with a NAT (`router/bpf/workers/admission.h`).
 
 use viaduct_encap::{apply_nat, ethernet};
 use viaduct_fib::PortId;

@@ -3,7 +3,7 @@
 //! A *lease* lets the worker forward a flow itself, with its NAT. It ends within a second, with a
 //! SYN, FIN or RST, or when a route, policy, Service or capture changes. Its renewal keeps the flow's
 //! entry alive, and reports the packets. The table refuses a renewal whenever the kernel has to see
-//! a packet (`router/bpf/revalidation.h`), which keeps conntrack's entry alive too.
+//! a packet (`router/bpf/flow/revalidation.h`), which keeps conntrack's entry alive too.
 //!
 //! A lease on an IPv4 flow without NAT also has a *shortcut*: the pipeline's result, in the flow
 //! cache's form, so that a packet needs only this one lookup.

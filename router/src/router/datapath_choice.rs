@@ -1,5 +1,5 @@
 //! Predicts which datapath handles a frame: the fast path, a worker or the kernel. Mirrors
-//! `router/bpf/steering.h`.
+//! `router/bpf/workers/steering.h`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

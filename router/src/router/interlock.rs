@@ -1,5 +1,5 @@
 //! The interlock, an eBPF check that keeps pods isolated while the nftables table that enforces
-//! network policies is missing (`router/bpf/interlock.h`).
+//! network policies is missing (`router/bpf/policy/interlock.h`).
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 //!
 //! The worker's end is in a network namespace private to this process. The namespace and the pair
 //! therefore disappear however the process exits. The host sees only its own end.
-//! `router/bpf/upcall.h` implements the eBPF side.
+//! `router/bpf/workers/upcall.h` implements the eBPF side.
 #![deny(
     clippy::indexing_slicing,
     clippy::arithmetic_side_effects,

@@ -294,7 +294,7 @@ impl Worker {
 
     /// Tells the eBPF programs to start a new accounting round, which resets each interface's quota
     /// of queued packets. This happens only after the worker has received every packet that was
-    /// queued at the start of the current round (`router/bpf/upcall.h`).
+    /// queued at the start of the current round (`router/bpf/workers/upcall.h`).
     #[inline]
     fn advance_round(&mut self, link: usize) {
         let (upcall, underlay) = (self.io.is_upcall(link), self.io.is_underlay(link));

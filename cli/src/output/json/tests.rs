@@ -61,7 +61,7 @@ fn no_recorded_field_keeps_an_old_word_or_replaces_another() {
 fn the_table_has_every_old_word_of_the_reply_types() {
     let known: BTreeSet<_> = COMMANDS.iter().flat_map(|it| old_names(it.1)).collect();
     let mut found = 0;
-    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../api/src")).unwrap() {
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../control/api/src")).unwrap() {
         let source = fs::read_to_string(entry.unwrap().path()).unwrap();
         let names = source.split("rename = \"").skip(1);
         for name in names

@@ -26,7 +26,7 @@ const MIDSTREAM: &str = "policies_middle";
 const EXTERNAL_MIDSTREAM: &str = "policies_outside";
 const INFER_CLIENT: &str = "policies_begun";
 
-// No packet mark uses these two bits (fib/src/ids.rs), because other software may copy packet marks
+// No packet mark uses these two bits (router/fib/src/ids.rs), because other software may copy packet marks
 // to connections.
 /// The conntrack mark bit of a connection whose client sends in conntrack's reply direction.
 const REVERSED_BIT: u32 = 0x8000_0000;

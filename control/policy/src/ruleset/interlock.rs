@@ -1,7 +1,7 @@
-//! The rule that releases a packet to an isolated pod. The interlock (`router/bpf/interlock.h`)
+//! The rule that releases a packet to an isolated pod. The interlock (`router/bpf/policy/interlock.h`)
 //! makes the eBPF programs and the kernel drop packets to and from isolated pods unless nftables
 //! rules release the packets. The rules for packets from pods are in
-//! `control/agent/src/ruleset/interlock.rs`, because a node without policies needs them
+//! `control/reconciler/src/ruleset/interlock.rs`, because a node without policies needs them
 //! too.
 //!
 //! The table may be deleted while a packet traverses it. The packet then enters no further base
@@ -14,7 +14,7 @@ use viaduct_nftables::Field::{IpFamily, L4Proto, Priority};
 use viaduct_nftables::{Expr, Family, Rule, Value};
 
 /// The priority of an isolated pod's packet that policies have not evaluated
-/// (`router/bpf/marks.h`). The eBPF programs let no such packet reach a pod or the tunnel.
+/// (`router/bpf/base/marks.h`). The eBPF programs let no such packet reach a pod or the tunnel.
 pub(super) const UNEVALUATED_PRIORITY: u32 = ALLOWED_PRIORITY + 1;
 
 /// The protocols that IPVS load-balances, whose evaluation may be deferred.

@@ -1,4 +1,4 @@
-//! The packet marks that the policy rules exchange with the flow table (`router/bpf/flow_marks.h`).
+//! The packet marks that the policy rules exchange with the flow table (`router/bpf/flow/flow_marks.h`).
 //! An eBPF program reads the mark of each packet that is not dropped.
 
 use viaduct_fib::{FLOW_MARK, FLOW_MARK_MASK, KNOWN_BIT, PERMITTED_BIT, REPLY_BIT};

@@ -78,7 +78,7 @@ impl ServiceRules {
 
     /// Returns rules without Services. With `picks_by_hash`, they pick a TCP connection's backend by
     /// a hash of its initial sequence number, which the fast path can repeat
-    /// (`router/bpf/nodeport.h`).
+    /// (`router/bpf/services/nodeport.h`).
     pub fn empty(dsr: bool, picks_by_hash: bool) -> Self {
         Self {
             dsr: dsr.then(DsrRules::default),

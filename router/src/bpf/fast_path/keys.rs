@@ -1,4 +1,4 @@
-//! Key and value types of the fast-path maps. They mirror `router/bpf/fib.h`.
+//! Key and value types of the fast-path maps. They mirror `router/bpf/forward/fib.h`.
 
 use std::net::IpAddr;
 
@@ -31,7 +31,7 @@ pub(super) struct Port {
     /// with `bpf_redirect_peer`.
     pub(super) by_veth: u8,
     /// 1 if a network policy selects the pod. The fast path then forwards only the flows that the
-    /// policy has allowed (`router/bpf/policy.h`).
+    /// policy has allowed (`router/bpf/policy/policy.h`).
     pub(super) policed: u8,
     /// 1 if XDP sends the pod's known flows to the workers.
     pub(super) uses_workers: u32,

@@ -25,7 +25,7 @@ use super::{failed, format_error_chain};
 use crate::error::RouterError;
 use crate::sys::now;
 
-/// The number of counters per interface (`enum port_counter` in `router/bpf/counters.h`).
+/// The number of counters per interface (`enum port_counter` in `router/bpf/monitor/counters.h`).
 const COUNTERS_PER_PORT: usize = 4;
 
 /// The fast path's packet and byte counters for one interface.

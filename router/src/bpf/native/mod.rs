@@ -1,4 +1,4 @@
-//! Native routing: maintains the map of on-link nodes, and probes them. `router/bpf/native.h`
+//! Native routing: maintains the map of on-link nodes, and probes them. `router/bpf/forward/native.h`
 //! describes the protocol.
 //!
 //! Unlike the fast path's FIB, the map keeps a node's entry while its next hop is updated or

@@ -1,4 +1,4 @@
-//! Builds the probes of native routing. `router/bpf/native.h` reflects and consumes them.
+//! Builds the probes of native routing. `router/bpf/forward/native.h` reflects and consumes them.
 
 use std::net::IpAddr;
 

@@ -1,0 +1,248 @@
+//! Converts the configuration to the option types of the datapath and the reconciler.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use viaduct_config::{
+    Config, EncryptionMode, Endpoint, Hook, Mac, OnExit, PollingMode, RouteConfig, RoutingMode,
+    XdpMode,
+};
+use viaduct_encap::ecn::Dscp;
+use viaduct_encap::{MacAddr, Vni, VtepMacs};
+use viaduct_fib::DSR_VNI;
+use viaduct_reconciler::{
+    AgentOptions, EncryptingInterface, EncryptionOptions, FallbackOptions, InterfaceBinding,
+    NetnsId, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
+};
+use viaduct_router::{AttachHook, KernelWireguard, RouterOptions, TcRole};
+
+use crate::process::capabilities::{self, SYS_ADMIN};
+
+/// Identifies this thread's network namespace and the current boot. Before Linux 5.14 there are no
+/// netns cookies, so all namespaces compare equal.
+pub(crate) fn current_netns() -> NetnsId {
+    NetnsId::in_current_boot(viaduct_router::netns_cookie().unwrap_or_default())
+}
+
+/// Converts a configured VNI, which validation has already limited to 24 bits.
+pub(crate) fn vni(number: u32) -> Vni {
+    Vni::new(number & 0xff_ffff).expect("masked to 24 bits")
+}
+
+fn mac(mac: Mac) -> MacAddr {
+    MacAddr(mac.0)
+}
+
+pub(crate) fn router_options(config: &Config) -> RouterOptions {
+    let (underlay, not_xdp) = underlay_hook(config);
+    RouterOptions {
+        workers: config.workers.count,
+        cpus: config.workers.cpus.clone(),
+        adaptive: config.workers.polling == PollingMode::Adaptive,
+        gather: config.workers.gather,
+        max_ports: config.workers.max_ports,
+        flow_cache: config.workers.flow_cache,
+        heartbeat_timeout: config.workers.heartbeat_timeout,
+        xdp_mode: match config.underlay.xdp {
+            XdpMode::Auto => None,
+            XdpMode::Native => Some(viaduct_router::XdpMode::Native),
+            XdpMode::Generic => Some(viaduct_router::XdpMode::Generic),
+        },
+        zero_copy: requests_zero_copy(config),
+        max_queues: config
+            .underlay
+            .queues
+            .map(|q| u32::try_from(q).unwrap_or(u32::MAX)),
+        fail_closed: config.slow_path.on_exit == OnExit::FailClosed,
+        pins: config.runtime.pin_directory(&config.node.name),
+        underlay,
+        not_xdp,
+        af_xdp: config.af_xdp.enabled,
+        memif_budget: config.memif.budget(),
+        lacks_fallback: !config.slow_path.enabled || config.networks.len() > 1,
+        preallocate: hook(config.hooks.pods) == AttachHook::Xdp
+            || ports(config).iter().any(|it| it.sockets),
+        tc: tc_role(config),
+        clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
+        flows: config.flows.enabled,
+        fast_node_ports: config.fast_node_ports,
+        max_flows: (config.hooks.max_flows)
+            .unwrap_or_else(crate::process::memory::default_max_flows),
+        locks_all_pods: config.requires_encryption(),
+        native_routing: config.underlay.routing == RoutingMode::Auto,
+    }
+}
+
+/// Converts a configured eBPF attachment point. The default is tc.
+fn hook(configured: Option<Hook>) -> AttachHook {
+    match configured {
+        Some(Hook::Xdp) => AttachHook::Xdp,
+        Some(Hook::Tc) | None => AttachHook::Tc,
+    }
+}
+
+/// Returns the underlay's hook. If that is tc although XDP was wanted, also returns the reason.
+fn underlay_hook(config: &Config) -> (AttachHook, Option<&'static str>) {
+    let underlay = &config.underlay;
+    let may_use_tc = || capabilities::effective() & (1 << SYS_ADMIN) != 0;
+    let obstacle = match underlay.hook {
+        Some(Hook::Xdp) if underlay.xdp == XdpMode::Generic || !may_use_tc() => None,
+        None | Some(Hook::Tc) if !config.af_xdp.enabled => return (AttachHook::Tc, None),
+        Some(Hook::Tc) => Some("underlay.hook selects tc"),
+        _ if config.encryption.is_some() => Some("AF_XDP sockets would bypass encryption"),
+        _ => viaduct_router::xdp_obstacle(&underlay.interface),
+    };
+    (
+        obstacle.map_or(AttachHook::Xdp, |_| AttachHook::Tc),
+        obstacle,
+    )
+}
+
+/// Returns the role of the tc programs under this configuration.
+pub(crate) fn tc_role(config: &Config) -> TcRole {
+    let hooks = [underlay_hook(config).0, hook(config.hooks.pods)];
+    match config.hooks.settled {
+        _ if !config.af_xdp.enabled && !hooks.contains(&AttachHook::Tc) => TcRole::Disabled,
+        true => TcRole::FastPath,
+        false => TcRole::UpcallOnly,
+    }
+}
+
+/// Returns whether a pod gets AF_XDP sockets in place of the fast path. The workers need that to
+/// enforce a bandwidth limit.
+pub(crate) fn needs_xdp_sockets(config: &Config, pod: &Endpoint) -> bool {
+    (pod.has_limit() && !pod.is_shaped(config.slow_path.enabled))
+        || (!config.af_xdp.enabled && pod.attach.or(config.hooks.pods) == Some(Hook::Xdp))
+}
+
+/// Adds the attachment options to a pod's endpoint.
+pub(crate) fn port_options(pod: &Endpoint, config: &Config) -> PortOptions {
+    PortOptions {
+        endpoint: pod.clone(),
+        sockets: needs_xdp_sockets(config, pod),
+        af_xdp: config.af_xdp.enabled && pod.attach.or(config.hooks.pods) != Some(Hook::Tc),
+        container: false,
+        host_ports: Vec::new(),
+        granted_sources: Vec::new(),
+        binding: InterfaceBinding::Name,
+    }
+}
+
+/// Converts a configured route to the reconciler's options.
+pub(crate) fn route_options(route: &RouteConfig) -> RouteOptions {
+    RouteOptions {
+        network: route.network,
+        prefixes: route.prefixes.clone(),
+        addresses: route.addresses.clone(),
+        primary_ips: Vec::new(),
+        external_ips: Vec::new(),
+        vtep: route.vtep,
+        udp_checksum6: route.udp_checksum6,
+        vtep_mac: mac(route.vtep_mac),
+    }
+}
+
+/// Converts the configured networks to the reconciler's options.
+pub(crate) fn network_options(config: &Config) -> Vec<NetworkOptions> {
+    let networks = config.networks.iter().map(|n| NetworkOptions {
+        name: n.name.clone(),
+        vni: vni(n.vni),
+        udp_port: n.port,
+        vtep_macs: VtepMacs {
+            v4: mac(n.vtep_mac),
+            v6: mac(n.vtep_mac6),
+        },
+        udp_checksum6: n.udp_checksum6,
+        dscp: n.dscp.map_or(Dscp::Copy, Dscp::Fixed),
+        snat_to_gateway: config.cilium_policies,
+        pod_prefixes: n.pod_prefixes.clone(),
+        cluster_prefixes: n.cluster_prefixes.clone(),
+    });
+    networks.collect()
+}
+
+/// Converts the configured pods to the reconciler's options.
+fn ports(config: &Config) -> Vec<PortOptions> {
+    let pods = config.pods.iter();
+    pods.map(|pod| port_options(pod, config)).collect()
+}
+
+/// Returns the entries of `gossip.peers` that are IP addresses. Host names are not resolved.
+fn peers(config: &Config) -> Vec<IpAddr> {
+    let peers = config.gossip.iter().flat_map(|gossip| &gossip.peers);
+    peers.filter_map(|(host, _)| host.parse().ok()).collect()
+}
+
+/// Returns whether the underlay could run in zero-copy mode, which needs larger frames.
+fn requests_zero_copy(config: &Config) -> bool {
+    let underlay = &config.underlay;
+    underlay.zero_copy
+        && underlay_hook(config).0 == AttachHook::Xdp
+        && underlay.xdp != XdpMode::Generic
+        && viaduct_router::may_support_zero_copy(&underlay.interface)
+}
+
+/// Returns whether this node accepts direct server return (DSR) packets from other nodes. It does
+/// so even if it sends none, so that nodes can switch modes one at a time.
+pub(crate) fn accepts_dsr(config: &Config) -> bool {
+    config.services && config.networks.iter().all(|it| vni(it.vni) != DSR_VNI)
+}
+
+/// Returns the bytes that encryption adds to a VXLAN packet under this configuration.
+pub(crate) fn encryption_overhead(config: &Config) -> u32 {
+    let encryption = config.encryption.as_ref();
+    encryption.map_or(0, |_| viaduct_wireguard::OVERHEAD.into())
+}
+
+/// Builds the reconciler's options from `config`. The options contain only the configured pods and
+/// routes. Pods and routes from other sources are not merged in yet.
+pub(crate) fn agent_options(config: &Config) -> AgentOptions {
+    let fixed = UnderlayAddresses {
+        v4: config.underlay.address,
+        v6: config.underlay.address6,
+    };
+    AgentOptions {
+        underlay: UnderlayOptions {
+            name: config.underlay.interface.clone(),
+            fixed,
+            preferred: config.underlay.node_ips.iter().copied().collect(),
+            addresses: fixed,
+            sockets: !config.af_xdp.enabled && underlay_hook(config).0 == AttachHook::Xdp,
+            encryption: config.encryption.as_ref().map(|it| EncryptionOptions {
+                port: it.port,
+                standby_port: Some(it.kernel_port())
+                    .filter(|port| *port != it.port && KernelWireguard::is_supported()),
+                overhead: viaduct_wireguard::OVERHEAD,
+                required: it.mode == EncryptionMode::Required,
+                interface: EncryptingInterface::default(),
+                frontends: viaduct_reconciler::PeerFrontends::default(),
+            }),
+        },
+        networks: network_options(config),
+        ports: ports(config),
+        routes: Arc::new(config.routes.iter().map(route_options).collect()),
+        peers: peers(config),
+        gossip_port: config.gossip.as_ref().map(|gossip| gossip.port),
+        max_mtu: viaduct_router::max_mtu(),
+        keep_ports: config.slow_path.on_exit != OnExit::Remove,
+        fallback: config.slow_path.enabled.then(|| FallbackOptions {
+            node: config.node.name.clone(),
+            device: config.slow_path.device.clone(),
+            device6: config.slow_path.device6.clone(),
+            masquerade: config.slow_path.masquerade,
+            masquerade_exempt: config.slow_path.masquerade_exempt.clone(),
+            accept_forward: config.slow_path.accept_forward,
+            services: None,
+            dsr: accepts_dsr(config),
+            fast_node_ports: config.fast_node_ports,
+            dns: config.dns.is_some(),
+            dns_fallbacks: viaduct_ir::DnsFallbacks::new(),
+            routed_prefixes: Vec::new(),
+            learned_addresses: viaduct_nftables::LiveSets::default(),
+            policies: None,
+            remove_on_shutdown: config.slow_path.on_exit == OnExit::Remove,
+            saved_sysctls: config.runtime.sysctls_path(&config.node.name),
+            netns: current_netns(),
+        }),
+    }
+}

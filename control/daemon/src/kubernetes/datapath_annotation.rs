@@ -1,0 +1,57 @@
+//! Decides whether this node honours a Pod's annotation `viaduct/datapath`.
+
+use viaduct_config::Config;
+use viaduct_model::{DATAPATH_ANNOTATION, DatapathPreference, ObjectName, ObjectRef, Pod, Problem};
+use viaduct_reconciler::PortOptions;
+use viaduct_router::TcRole;
+
+use crate::datapath::options::tc_role;
+
+/// Returns whether `pod` is on this node and has the annotation.
+pub(crate) fn is_annotated(config: &Config, pod: &Pod) -> bool {
+    pod.datapath.is_some() && pod.is_on(&config.node.name)
+}
+
+/// Returns why an annotated pod's annotation is ignored on `port`, or on every interface if `port`
+/// is `None`.
+pub(crate) fn problem(
+    config: &Config,
+    name: &ObjectName,
+    pod: &Pod,
+    port: Option<&PortOptions>,
+) -> Option<Problem> {
+    let (cause, fix) = if pod.datapath == Some(DatapathPreference::Invalid) {
+        (
+            "the value is neither \"af-xdp\" nor \"fast-path\"",
+            "set one of these values",
+        )
+    } else if !config.af_xdp.allows_annotation(&name.namespace) {
+        (
+            "pods in this namespace may not choose their datapath",
+            "add the namespace to `annotation_namespaces` in [af_xdp]",
+        )
+    } else if pod.host_network {
+        ("the pod uses the host's network", "turn `hostNetwork` off")
+    } else if port.is_some_and(|it| it.has_limit()) {
+        ("the pod has a bandwidth limit", "remove the limit")
+    } else if port.is_some_and(|it| it.sockets) {
+        (
+            "the pod has the attachment \"xsk\"",
+            "set `pods` in [ebpf] and the pod's `attach` to \"tc\"",
+        )
+    } else if !matches!(tc_role(config), TcRole::FastPath) {
+        (
+            "the fast path is off",
+            "set `fast_path = true` and `pods = \"tc\"` in [ebpf]",
+        )
+    } else {
+        return None;
+    };
+    Some(Problem::new(
+        ObjectRef::new("v1", "Pod", name.clone()).with_uid(pod.uid.clone()),
+        format!("metadata.annotations[{DATAPATH_ANNOTATION}]"),
+        cause,
+        "the annotation is ignored",
+        format!("{fix}, or remove the annotation"),
+    ))
+}

@@ -1,0 +1,275 @@
+//! Decides the external addresses of every Service in one place, for all the components that use
+//! them: nftables, socket load balancing, direct server return and the L2 announcer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use viaduct_balancer::{LoadBalancerAllocation, PeerTable, allocate};
+use viaduct_config::{Config, LoadBalancerConfig};
+use viaduct_gossip::{GossipNodes, NetworkPart};
+use viaduct_model::{Cluster, Node, ObjectName, Objects, Problem, Service};
+use viaduct_reconciler::UnderlayAddresses;
+
+use super::lease_file::LeaseFile;
+use super::reserved::ReservedAddresses;
+use super::{
+    ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref, subnets,
+};
+use crate::state::merge::MergeResult;
+
+/// The cluster's Services, each with only the IP addresses that it is allowed to use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AssignedServices {
+    /// All Services, without the reserved addresses that Services are not allowed to claim. If the
+    /// Kubernetes objects come from manifest files, each Service also has the load-balancer IPs
+    /// that are leased to it.
+    pub services: Objects<ObjectName, Service>,
+    /// The addresses that must not be allocated from any load-balancer IP pool.
+    pub(crate) reserved: BTreeSet<IpAddr>,
+    /// The subnets of the underlay interface. Empty if the load balancer is off.
+    pub(crate) subnets: BTreeSet<IpNet>,
+    /// The Services that lack a load-balancer IP, and the reason for each. This list is filled in
+    /// only if the Kubernetes objects come from manifest files.
+    pub(crate) lacking: Vec<(ObjectName, String)>,
+    /// The ignored fields and refused addresses of Services.
+    pub problems: Vec<Problem>,
+    /// The errors that prevent the load-balancer IP leases from being stored on disk or advertised
+    /// by gossip.
+    pub(crate) faults: Vec<String>,
+    /// The load-balancer IP leases, encoded as this node's gossip record advertises them.
+    pub(crate) advertised: Option<NetworkPart>,
+}
+
+/// The inputs for assigning IP addresses to Services. They are read from the cluster and the
+/// configuration on each update.
+#[derive(Debug, PartialEq, Eq)]
+struct AssignerInputs {
+    services: Objects<ObjectName, Service>,
+    nodes: Objects<String, Node>,
+    balancer: Option<LoadBalancerConfig>,
+}
+
+/// Keeps [`AssignedServices`] up to date. Changes to pods and endpoints cause no recomputation.
+#[derive(Debug, Default)]
+pub struct AddressAssigner {
+    /// The inputs from which `assigned` was computed, or `None` if `assigned` must be recomputed.
+    inputs: Option<AssignerInputs>,
+    assigned: Arc<AssignedServices>,
+    file: Option<LeaseFile>,
+    /// The error that prevents the load-balancer IP leases from being advertised by gossip, if any.
+    unadvertised: Option<String>,
+    /// The other nodes' gossip records, from which the lease tables in `peers` were decoded.
+    gossip: GossipNodes,
+    /// The lease tables that other nodes advertise.
+    peers: Vec<PeerTable>,
+    /// The inputs from which `routed` was computed.
+    routes: Option<(Arc<MergeResult>, UnderlayAddresses)>,
+    /// Maps underlay addresses to node names. The map covers this node and every node to which this
+    /// node has a route.
+    routed: BTreeMap<IpAddr, String>,
+}
+
+impl AddressAssigner {
+    /// Returns the result of the last update.
+    pub fn assigned(&self) -> Arc<AssignedServices> {
+        Arc::clone(&self.assigned)
+    }
+
+    /// Updates the lease tables of other nodes from their gossip records.
+    pub(crate) fn set_peers(&mut self, config: &Config, nodes: &GossipNodes) {
+        if !config.uses_manifests() || config.load_balancer.is_none() || self.gossip == *nodes {
+            return;
+        }
+        self.gossip.clone_from(nodes);
+        let peers = advertised::peer_tables(nodes, &config.node.name);
+        if peers != self.peers {
+            (self.peers, self.inputs) = (peers, None);
+        }
+    }
+
+    /// Updates the known underlay addresses of nodes from the routes. The routes are used because a
+    /// node might have no Node object.
+    pub(crate) fn set_routes(
+        &mut self,
+        config: &Config,
+        merged: &Arc<MergeResult>,
+        own: UnderlayAddresses,
+    ) {
+        let known = self.routes.as_ref();
+        if known.is_some_and(|it| Arc::ptr_eq(&it.0, merged) && it.1 == own) {
+            return;
+        }
+        self.routes = Some((Arc::clone(merged), own));
+        let mut routed = BTreeMap::new();
+        for (route, origin) in merged.wanted.routes.iter().zip(&merged.wanted.origins) {
+            let node = origin.node.clone();
+            let node = node.unwrap_or_else(|| route.vtep.to_string());
+            routed.extend(route.ips().all().map(|it| (it, node.clone())));
+        }
+        routed.extend(own.iter().map(|it| (it, config.node.name.clone())));
+        if routed != self.routed {
+            (self.routed, self.inputs) = (routed, None);
+        }
+    }
+
+    /// Updates the assignment of IP addresses to Services. Returns a copy of `cluster` in which
+    /// each Service has the addresses that it is allowed to use.
+    pub fn update(&mut self, config: &Config, cluster: &Cluster) -> Cluster {
+        let inputs = Some(AssignerInputs {
+            services: cluster.services.clone(),
+            nodes: cluster.nodes.clone(),
+            balancer: config.load_balancer.clone(),
+        });
+        // Store the newest maps even if they are equal: they share structure with the next ones.
+        if std::mem::replace(&mut self.inputs, inputs) != self.inputs {
+            let mut assigned = self.assign(config, cluster);
+            let closed = ignored::closed_addresses(config, &assigned.services);
+            assigned.problems.extend(closed);
+            if assigned != *self.assigned {
+                self.assigned = Arc::new(assigned);
+            }
+        }
+        let faults = self.file.iter_mut().flat_map(LeaseFile::save);
+        let faults: Vec<_> = faults.chain(self.unadvertised.clone()).collect();
+        if faults != self.assigned.faults {
+            Arc::make_mut(&mut self.assigned).faults = faults;
+        }
+        let mut served = cluster.clone();
+        served.services.clone_from(&self.assigned.services);
+        served
+    }
+
+    fn assign(&mut self, config: &Config, cluster: &Cluster) -> AssignedServices {
+        let mut problems = ignored::problems(config, &cluster.services);
+        let has_claims = |it: &Arc<Service>| !it.balanced.is_empty() || !it.external.is_empty();
+        if config.load_balancer.is_none() && !cluster.services.values().any(has_claims) {
+            return AssignedServices {
+                services: cluster.services.clone(),
+                problems,
+                ..AssignedServices::default()
+            };
+        }
+        let reserved = ReservedAddresses::new(config, cluster, &self.routed);
+        let (services, claims) = reserved.enforce(config, &cluster.services);
+        problems.extend(claims);
+        let mut assigned = AssignedServices {
+            services,
+            reserved: reserved.addresses(),
+            problems,
+            ..AssignedServices::default()
+        };
+        let balancer = config.load_balancer.as_ref();
+        if balancer.is_some() {
+            assigned.subnets = subnets::of_interface(&config.underlay.interface);
+        }
+        let Some(balancer) = balancer.filter(|_| config.uses_manifests()) else {
+            return assigned;
+        };
+        let pools = pools(balancer, &assigned.subnets);
+        let requests = allocation_requests(&assigned.services, &ServiceAddresses::new());
+        // Without gossip, a node that has no leases would compute this allocation.
+        let has_peers = self.routed.values().any(|it| *it != config.node.name);
+        let fresh = (config.gossip.is_none() && has_peers)
+            .then(|| allocate(&pools, &requests, &assigned.reserved));
+        let file = self.file.get_or_insert_with(|| LeaseFile::open(config));
+        let ledger = &mut file.ledger;
+        let leases = ledger.table.leases.clone();
+        let allocation = ledger.renew(&pools, requests, &assigned.reserved, &self.peers);
+        if ledger.table.leases != leases {
+            // A waiting Service may get an address that has just become free.
+            self.inputs = None;
+        }
+        let encoded = advertised::encode(config, &ledger.table);
+        self.unadvertised = encoded.as_ref().err().map(|why| {
+            format!("load-balancer IPs are not advertised, so nodes may disagree about them: {why}")
+        });
+        assigned.advertised = encoded.unwrap_or_default();
+        assigned.lease(allocation, fresh.as_ref());
+        assigned
+    }
+}
+
+impl AssignedServices {
+    /// Gives each Service its load-balancer IPs from `allocation`. `fresh` is the allocation that a
+    /// node would compute if it knew of no existing IP leases. A problem is reported for each
+    /// Service whose IPs differ between the two allocations.
+    fn lease(
+        &mut self,
+        allocation: LoadBalancerAllocation<ObjectName>,
+        fresh: Option<&LoadBalancerAllocation<ObjectName>>,
+    ) {
+        self.lacking = allocation.problems;
+        for (name, addresses) in allocation.addresses {
+            let Some(service) = self.services.get_mut(&name) else {
+                continue;
+            };
+            let differs = fresh.is_some_and(|it| it.addresses.get(&name) != Some(&addresses));
+            if differs && !addresses.is_empty() {
+                let texts: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
+                let list = texts.join(",");
+                self.problems.push(Problem::new(
+                    service_ref(&name, service),
+                    "metadata.annotations",
+                    format!("{list} is not pinned, and nodes share assignments only by gossip"),
+                    "a node that joins or was down may use another address",
+                    format!(
+                        "add the annotation viaduct/addresses: \"{list}\", or turn on [gossip]"
+                    ),
+                ));
+            }
+            Arc::make_mut(service).balanced = addresses;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a Service from `metadata` and `spec`, and returns the fields of that Service that the
+    /// agent reports as problems. `keys` is added to the `[kubernetes]` section of the agent's
+    /// configuration.
+    fn reported(keys: &str, metadata: &str, spec: &str) -> Vec<String> {
+        let config = format!(
+            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n[[networks]]\nname = 'default'\n\
+             vni = 1\npod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n\
+             [kubernetes]\nmanifests = '/manifests'\n{keys}\n"
+        );
+        let service = format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: x, {metadata}}}\n\
+             spec: {{type: LoadBalancer, clusterIP: 10.96.0.66, ports: [{{port: 80}}], {spec}}}\n"
+        );
+        let config = Config::parse(&config, "test").expect("valid");
+        let mut assigner = AddressAssigner::default();
+        assigner.update(
+            &config,
+            &viaduct_kubernetes::decode_manifest(&service).expect("valid"),
+        );
+        let problems = assigner.assigned().problems.clone();
+        problems.into_iter().map(|it| it.field).collect()
+    }
+
+    #[test]
+    fn ignored_values_are_problems_where_the_service_is_proxied() {
+        let other_proxy = "labels: {service.kubernetes.io/service-proxy-name: other}";
+        for (spec, field) in [
+            ("externalIPs: [203.0.113.7]", "spec.externalIPs"),
+            (
+                "loadBalancerSourceRanges: [10.0.0/8]",
+                "loadBalancerSourceRanges \"10.0.0/8\"",
+            ),
+            (
+                "loadBalancerIP: '192.0.2.1,web'",
+                "the requested address \"web\"",
+            ),
+        ] {
+            assert_eq!(reported("services = true", "", spec), [field]);
+            assert!(reported("services = true", other_proxy, spec).is_empty());
+            assert!(reported("", "", spec).is_empty());
+        }
+        let allowed = "services = true\nexternal_ips = true";
+        assert!(reported(allowed, "", "externalIPs: [203.0.113.7]").is_empty());
+    }
+}

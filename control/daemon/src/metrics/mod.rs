@@ -1,0 +1,162 @@
+//! Serves `/metrics`, `/healthz` and `/readyz` over HTTP.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::ACCEPT;
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use viaduct_kubernetes::EventReason;
+use viaduct_process::escape;
+use viaduct_process::http::{HttpServer, text_response};
+use viaduct_reconciler::{DenyCounter, drop_counters};
+
+use crate::control_socket::handlers::ControlHandler;
+use crate::preflight::metrics_bind_error;
+use crate::report::metrics::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
+use crate::util::ttl_cache::TtlCache;
+
+/// How long the metrics and the readiness result are cached. The same interval is used between
+/// attempts to bind a listen address.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the policy denial counters are cached. Reading them dumps every nftables rule.
+const POLICY_COUNTERS_TTL: Duration = Duration::from_secs(10);
+/// The timeout for reading the policy denial counters.
+const POLICY_COUNTERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+const PLAIN: &str = "text/plain; charset=utf-8";
+
+/// Serves the metrics and health endpoints on the configured addresses. If an address cannot be
+/// bound, keeps retrying.
+pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
+    let state = handlers.orchestrator.state();
+    let Some(config) = &state.desired.config().metrics else {
+        return pending().await;
+    };
+    let service = Arc::new(MetricsService {
+        handlers: handlers.clone(),
+        scraped: TtlCache::default(),
+        counters: Mutex::default(),
+        denials: TtlCache::default(),
+        not_ready: TtlCache::default(),
+    });
+    let mut servers = BTreeMap::new();
+    loop {
+        let mut problems = Vec::new();
+        for address in &config.listen {
+            if servers.contains_key(address) {
+                continue;
+            }
+            let service = Arc::clone(&service);
+            let answer = move |request| Arc::clone(&service).handle(request);
+            match HttpServer::start(*address, answer) {
+                Ok(server) => drop(servers.insert(*address, server)),
+                Err(error) => problems.push(metrics_bind_error(*address, &error)),
+            }
+        }
+        handlers.metrics.set(problems);
+        sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+/// Handles HTTP requests for metrics and health, with cached results.
+struct MetricsService {
+    handlers: ControlHandler,
+    scraped: TtlCache<Arc<Metrics>>,
+    counters: Mutex<MonotonicCounters>,
+    denials: TtlCache<Arc<Vec<DenyCounter>>>,
+    /// The reasons why the node is not ready.
+    not_ready: TtlCache<Vec<String>>,
+}
+
+impl MetricsService {
+    async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<String> {
+        if ![Method::GET, Method::HEAD].contains(request.method()) {
+            let text = "method not allowed: use GET\n".to_owned();
+            return text_response(StatusCode::METHOD_NOT_ALLOWED, PLAIN, text);
+        }
+        match request.uri().path() {
+            "/metrics" => {
+                let accept = request.headers().get(ACCEPT);
+                let format = ExpositionFormat::from_accept(accept.and_then(|it| it.to_str().ok()));
+                // Scrape in a separate task, so that a client that disconnects or is evicted does
+                // not cancel it for the others.
+                let own = Arc::clone(&self);
+                let scrape = async move {
+                    let scrape = async |_| own.scrape().await;
+                    own.scraped.get(REFRESH_INTERVAL, scrape).await
+                };
+                match tokio::spawn(scrape).await {
+                    Ok(metrics) => text_response(
+                        StatusCode::OK,
+                        format.content_type(),
+                        Metrics::text(&metrics, format),
+                    ),
+                    Err(error) => text_response(
+                        StatusCode::INTERNAL_SERVER_ERROR,
+                        PLAIN,
+                        format!("{error}\n"),
+                    ),
+                }
+            }
+            "/healthz" => self.health(),
+            // The readiness check would block on the unresponsive control plane.
+            "/readyz" if self.handlers.heartbeat.problem().is_some() => self.health(),
+            "/readyz" => {
+                let troubles = self
+                    .not_ready
+                    .get(REFRESH_INTERVAL, async |_| self.not_ready_reasons().await);
+                health_response(&troubles.await)
+            }
+            _ => {
+                let text = "not found: use /metrics, /healthz or /readyz\n".to_owned();
+                text_response(StatusCode::NOT_FOUND, PLAIN, text)
+            }
+        }
+    }
+
+    async fn scrape(&self) -> Arc<Metrics> {
+        let state = self.handlers.orchestrator.state();
+        let refused = if state.desired.config().policies {
+            let look = async |before: Option<_>| {
+                let found = timeout(POLICY_COUNTERS_TIMEOUT, drop_counters()).await;
+                // After a failed read, keep the previous values.
+                let found = found
+                    .ok()
+                    .and_then(Result::ok)
+                    .map(|it| Arc::new(it.denials));
+                found.or(before).unwrap_or_default()
+            };
+            self.denials.get(POLICY_COUNTERS_TTL, look).await
+        } else {
+            Arc::default()
+        };
+        let mut kept = self.counters.lock().await;
+        Arc::new(self.handlers.metrics(&refused, &mut kept).await)
+    }
+
+    fn health(&self) -> Response<String> {
+        let problem = self.handlers.heartbeat.problem();
+        health_response(&Vec::from_iter(problem))
+    }
+
+    async fn not_ready_reasons(&self) -> Vec<String> {
+        let troubles = self.handlers.troubles().await.into_iter();
+        let serious = troubles.filter(|it| it.kind == EventReason::NotReady);
+        serious.map(|it| escape::line(&it.text)).collect()
+    }
+}
+
+/// Responds with 200 if there are no problems, or else with 503 and one line per problem.
+fn health_response(problems: &[String]) -> Response<String> {
+    if problems.is_empty() {
+        return text_response(StatusCode::OK, PLAIN, "ok\n".to_owned());
+    }
+    let text = problems.join("\n") + "\n";
+    text_response(StatusCode::SERVICE_UNAVAILABLE, PLAIN, text)
+}

@@ -1,0 +1,259 @@
+//! Builds the reply to `viaduct interfaces`: each port's state and traffic counters.
+
+use std::collections::HashMap;
+
+use viaduct_api::ports::{
+    Device, FastPathTraffic, Hook, Port, PortState, Ports, SocketCounters, TrafficCounters, XdpMode,
+};
+use viaduct_fib::PortId;
+use viaduct_reconciler::{PortState as AgentPortState, PortStatus};
+use viaduct_router::{
+    AttachedInterface, DropReason, FastPathCounters, PortTotals, Router, WorkerHealth,
+    XdpMode as RouterXdpMode,
+};
+
+use super::{ReportView, datapath_health, memif};
+use crate::ipcache::PodLookup;
+use crate::process::procfs::{self, NetDevCounters};
+
+pub(super) fn device(attached: &AttachedInterface) -> Device {
+    Device {
+        interface: attached.interface.clone(),
+        ifindex: attached.ifindex,
+        hook: attached.mode.map_or(Hook::Tc, |_| Hook::Xdp),
+        xdp_mode: attached.mode.map(|mode| match mode {
+            RouterXdpMode::Native => XdpMode::Native,
+            RouterXdpMode::Generic => XdpMode::Generic,
+        }),
+        zero_copy: attached.zero_copy,
+        queues: attached.queues,
+        reason: attached.reason.clone(),
+    }
+}
+
+/// Builds a pod's row for `viaduct interfaces`, filling in only the fields that the control plane knows.
+fn pod_port(status: &PortStatus) -> Port {
+    let (state, reason, fix) = match status.state.clone() {
+        AgentPortState::Up => (PortState::Up, None, None),
+        AgentPortState::Kernel { reason } => (PortState::Kernel, Some(reason), None),
+        AgentPortState::Down { reason, mend: fix } => (PortState::Down, Some(reason), Some(fix)),
+    };
+    Port {
+        id: Some(status.id),
+        name: status.name.clone(),
+        interface: Some(status.interface.clone()),
+        renamed_from: status.renamed_from.clone(),
+        state,
+        reason,
+        fix,
+        network: Some(status.network.clone()),
+        addresses: Some(status.addresses.clone()),
+        mac: status.mac.as_ref().map(ToString::to_string),
+        attached_index: status.attached_index,
+        ..Port::default()
+    }
+}
+
+/// Completes `port`, which is the `viaduct interfaces` row for the interface `id`. Adds the datapath's
+/// health, the eBPF attachment and the traffic counters.
+fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port: Port) -> Port {
+    // A fully configured port is still down if one of its workers is unresponsive.
+    if port.state == PortState::Up
+        && let Some(problem) = datapath_health::port_problem(router, health, id)
+    {
+        port.state = PortState::Down;
+        port.reason = Some(problem);
+    }
+    let fast_path = router.fast_path_totals(id);
+    let sockets = router.socket_totals(id);
+    let at_tap = port.memif.as_ref().map_or(0, |it| it.tap_drops);
+    Port {
+        kernel_drops: Some(sockets.rx_dropped + sockets.rx_ring_full + fast_path.refused + at_tap),
+        sockets: Some(SocketCounters {
+            rx_dropped: sockets.rx_dropped,
+            rx_ring_full: sockets.rx_ring_full,
+            fill_ring_empty: sockets.fill_ring_empty,
+            invalid_descriptors: sockets.invalid_descriptors,
+        }),
+        device: router.attached(id).map(device),
+        ..with_counters(port, router.port_totals(id), fast_path)
+    }
+}
+
+/// Adds the traffic counters of the userspace workers and of the eBPF fast path to `port`, which is
+/// a row of `viaduct interfaces`.
+fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) -> Port {
+    let PortTotals {
+        rx_packets,
+        rx_bytes,
+        tx_packets,
+        tx_bytes,
+        originated,
+        receive_frames,
+        punts,
+        drops,
+    } = totals;
+    let sum = |of: &[(DropReason, u64)]| of.iter().map(|(_, n)| n).sum::<u64>();
+    Port {
+        workers: TrafficCounters {
+            rx_packets,
+            rx_bytes,
+            tx_packets,
+            tx_bytes,
+        },
+        fast_path: FastPathTraffic {
+            forwarded: TrafficCounters {
+                rx_packets: fast_path.rx_packets,
+                rx_bytes: fast_path.rx_bytes,
+                tx_packets: fast_path.tx_packets,
+                tx_bytes: fast_path.tx_bytes,
+            },
+            over_quota: fast_path.refused,
+        },
+        originated,
+        receive_frames,
+        punts: sum(&punts),
+        drops: sum(&drops),
+        ..port
+    }
+}
+
+const fn add([packets, bytes]: [u64; 2], more: [u64; 2]) -> [u64; 2] {
+    [packets + more[0], bytes + more[1]]
+}
+
+/// Sums the counters of the workers and the fast path.
+const fn without_kernel(workers: &PortTotals, fast_path: FastPathCounters) -> NetDevCounters {
+    NetDevCounters {
+        received: [
+            workers.rx_packets + fast_path.rx_packets,
+            workers.rx_bytes + fast_path.rx_bytes,
+        ],
+        sent: [
+            workers.tx_packets + fast_path.tx_packets,
+            workers.tx_bytes + fast_path.tx_bytes,
+        ],
+    }
+}
+
+/// Returns the total tunnel traffic of all datapaths. The traffic that the kernel forwards is read
+/// from the counters of the VXLAN `devices`.
+fn underlay_total(router: &Router, devices: &[(&str, NetDevCounters)]) -> NetDevCounters {
+    let id = PortId::UNDERLAY;
+    let mut total = without_kernel(&router.port_totals(id), router.fast_path_totals(id));
+    let mut received = [0, 0];
+    for (_, device) in devices {
+        received = add(received, device.received);
+        total.sent = add(total.sent, device.sent);
+    }
+    // The fast path takes GRO packets from these devices too, and counts those that it leaves.
+    let received = router.left_to_kernel().map_or(received, Into::into);
+    total.received = add(total.received, received);
+    total
+}
+
+/// Returns a pod's total traffic on all datapaths. The packets that the kernel forwards appear only
+/// in the counters of the pod's `veth`.
+fn pod_total(router: &Router, id: PortId, veth: Option<&NetDevCounters>) -> NetDevCounters {
+    let own = without_kernel(&router.port_totals(id), router.fast_path_totals(id));
+    let Some(veth) = veth else { return own };
+    let (mut received, mut sent) = (veth.received, add(veth.sent, router.bypassed_veth(id)));
+    // Most memif packets bypass the veth. Both counts are then lower bounds.
+    if router.memif_status(id).is_some() {
+        received = [0, 1].map(|n| received[n].max(own.received[n]));
+        sent = [0, 1].map(|n| sent[n].max(own.sent[n]));
+    }
+    NetDevCounters { received, sent }
+}
+
+const fn traffic(NetDevCounters { received, sent }: NetDevCounters) -> TrafficCounters {
+    TrafficCounters {
+        rx_packets: received[0],
+        rx_bytes: received[1],
+        tx_packets: sent[0],
+        tx_bytes: sent[1],
+    }
+}
+
+pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
+    let fallback = view.agent.slow_path.as_ref();
+    let devices = fallback.map_or_else(Vec::new, |it| procfs::interface_counters(&it.devices));
+    let veths = view.agent.ports.iter().map(|it| it.interface.clone());
+    let veths: Vec<_> = veths.collect();
+    let veths: HashMap<_, _> = procfs::interface_counters(&veths).into_iter().collect();
+    let memifs = memif::interfaces(view).into_iter();
+    let mut memifs: HashMap<_, _> = memifs.map(|it| (it.port.id, it.status)).collect();
+    let router = view.router.lock();
+    let problem = &view.agent.underlay_problem;
+    let underlay = Port {
+        id: Some(Port::UNDERLAY_ID),
+        name: "underlay".to_owned(),
+        interface: Some(view.config().underlay.interface.clone()),
+        state: match problem {
+            None => PortState::Up,
+            Some(_) => PortState::Down,
+        },
+        reason: problem.clone(),
+        fix: view.agent.underlay_mend.clone(),
+        total: traffic(underlay_total(&router, &devices)),
+        ..Port::default()
+    };
+    let health = router.workers.health();
+    let mut ports = vec![with_datapath(&router, &health, PortId::UNDERLAY, underlay)];
+    let pods = PodLookup::new(view.state);
+    for it in &view.agent.ports {
+        let pod = pods.by_port(it);
+        let (id, veth) = (PortId(it.id), veths.get(it.interface.as_str()));
+        let port = Port {
+            memif: memifs.remove(&it.id),
+            pod: pod.map(ToString::to_string),
+            labels: pod.and_then(|pod| pods.labels(pod)).cloned(),
+            total: traffic(pod_total(&router, id, veth)),
+            ..pod_port(it)
+        };
+        ports.push(with_datapath(&router, &health, id, port));
+    }
+    // One row sums all removed ports, so that the totals still cover every packet.
+    let retired = router.retired.totals();
+    let fast_path = router.retired.fast_path_totals();
+    if retired != PortTotals::default() || fast_path != FastPathCounters::default() {
+        let gone = Port {
+            name: "(gone)".to_owned(),
+            state: PortState::Gone,
+            total: traffic(without_kernel(&retired, fast_path)),
+            ..Port::default()
+        };
+        ports.push(with_counters(gone, retired, fast_path));
+    }
+    Ports { ports }
+}
+
+#[cfg(test)]
+mod tests {
+    use viaduct_encap::MacAddr;
+
+    use super::*;
+
+    #[test]
+    fn pod_state_serializes_to_flat_json() {
+        let status = PortStatus {
+            id: 1,
+            name: "a".into(),
+            interface: "pod-a".into(),
+            renamed_from: None,
+            network: "default".into(),
+            addresses: vec!["10.42.1.10".parse().unwrap()],
+            mac: Some(MacAddr([2, 0, 0, 0, 0, 1])),
+            state: AgentPortState::Down {
+                reason: "gone".into(),
+                mend: "wait".into(),
+            },
+            attached_index: None,
+        };
+        let json = serde_json::to_value(pod_port(&status)).unwrap();
+        assert_eq!(json["state"], "down");
+        assert_eq!(json["reason"], "gone");
+        assert_eq!(json["mend"], "wait");
+        assert_eq!(json["mac"], "02:00:00:00:00:01");
+    }
+}

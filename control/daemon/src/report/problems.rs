@@ -1,0 +1,375 @@
+//! Collects this node's problems and their fixes. The node is ready unless one of them has
+//! `not_ready` set.
+
+use viaduct_config::KubernetesConfig;
+use viaduct_gossip::GossipStatus;
+use viaduct_ir::gateway_address;
+use viaduct_kubernetes::is_warning_effect;
+use viaduct_reconciler::sources::{RejectedEntry, Source};
+use viaduct_reconciler::{PortState, RouteState};
+
+use super::objects::object_problems;
+use super::problem::{MAX_NAMED, NodeProblem, summarize};
+use super::tables::tables;
+use super::{ReportView, datapath_health, encryption, installation};
+use crate::cni::capacity_error;
+use crate::gossip::peers::has_configured_peers;
+use crate::ipcache::PodLookup;
+use crate::kubernetes::node_ip;
+use crate::kubernetes::warnings::closed_node_ports;
+use crate::table_usage::TableUsage;
+
+/// The maximum number of problems that the node's status lists about Kubernetes objects. The log
+/// contains all of these problems.
+const LISTED_OBJECTS: usize = 50;
+/// The key of the problem that this node has no address for NodePorts.
+pub(super) const CLOSED_NODE_PORTS: &str = "closed NodePorts";
+
+/// Returns all problems of this node, starting with those that make it not ready.
+pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let mut all = datapath_health::problems(view);
+    all.extend(underlay(view));
+    all.extend(node_ip_mismatch(view));
+    all.extend(state_problems(view));
+    all.extend(cluster(view));
+    all.extend(cilium(view));
+    all.extend(objects(view));
+    all.extend(view.gossip.as_ref().and_then(duplicate_name));
+    let named = has_configured_peers(view.config());
+    let gossip_status = view.gossip.iter();
+    all.extend(gossip_status.flat_map(|it| super::gossip::problems(it, named)));
+    let recovered = view.state.desired.recovered();
+    all.extend(recovered.map(|(text, fix)| NodeProblem::minor("entry", text, Some(fix))));
+    all.extend(installation::problems(view));
+    all.extend(pods(view));
+    all.extend(full_networks(view));
+    all.extend(routes(view));
+    all.extend(route_warnings(view));
+    all.extend(rejected_announcements(view));
+    all.extend(node_ports(view));
+    all.extend(encryption::problems(view));
+    all.extend(services(view));
+    let bgp = view.bgp.problems.iter();
+    all.extend(
+        bgp.map(|(text, fix)| NodeProblem::minor("bgp", text.clone(), fix.map(str::to_owned))),
+    );
+    all.extend(kernel_fallback(view));
+    all.extend(super::bandwidth::unshaped_pods(view).1);
+    all.extend(super::memif::problems(view).1);
+    all.extend(super::conntrack::quota_problems(view));
+    all.extend(tables(view).into_iter().filter_map(TableUsage::problem));
+    let services = view.services.iter();
+    all.extend(services.map(|text| NodeProblem::minor("service", text.clone(), None)));
+    let dns = view.dns.iter().flat_map(|dns| &dns.problems);
+    let dns = dns.chain(view.domains.iter().flat_map(|it| &it.problems));
+    all.extend(dns.map(|text| NodeProblem::minor("dns", text.clone(), None)));
+    let metrics = view.metrics.iter();
+    all.extend(metrics.map(|text| NodeProblem::minor("metrics", text.clone(), None)));
+    let page = view.page.iter();
+    all.extend(page.map(|text| NodeProblem::minor("status_page", text.clone(), None)));
+    // The plugin is installed only once the node is ready.
+    if all.iter().all(|problem| !problem.not_ready) {
+        all.extend(installation::unused_plugin(view));
+    }
+    all.sort_by_key(|problem| !problem.not_ready);
+    all
+}
+
+fn underlay(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let name = &view.config().underlay.interface;
+    let why = view.agent.underlay_problem.as_ref()?;
+    let text = format!("the underlay {name} cannot be used: {why}");
+    let fix = view.agent.underlay_mend.clone();
+    Some(NodeProblem::serious("underlay", text, fix))
+}
+
+fn node_ip_mismatch(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let cluster = &view.state.cluster.as_ref()?.cluster;
+    let (text, fix) = node_ip::mismatch(view.config(), cluster, &view.agent.underlay_addresses)?;
+    Some(NodeProblem::minor("underlay", text, Some(fix)))
+}
+
+fn kernel_fallback(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let Some(fallback) = &view.agent.slow_path else {
+        return Vec::new();
+    };
+    let problem = |text: &String| {
+        if fallback.not_ready.as_ref() != Some(text) {
+            return NodeProblem::minor("kernel", text.clone(), None);
+        }
+        let fix = "check that the kernel supports nftables (nf_tables), and look for very large \
+                   policies or Services; the agent keeps retrying";
+        NodeProblem::serious("kernel", text.clone(), Some(fix.to_owned()))
+            .with_key("nftables".to_owned())
+    };
+    fallback.problems.iter().map(problem).collect()
+}
+
+/// Reports which of this node's own prefixes, pod entries and route entries were rejected. Also
+/// reports failures to save the agent's state, and failures to apply updates from other nodes.
+fn state_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let state = view.state;
+    let me = &view.config().node.name;
+    let own = state.merged.refused.iter();
+    let own = own.filter(|it| it.node == *me && !it.notice && it.source != Source::Kubernetes);
+    let mut all: Vec<_> = own
+        .map(|refused| {
+            let (what, why) = (&refused.what, &refused.why);
+            let fix = refused.mend.clone();
+            match refused.source {
+                Source::Gossip => NodeProblem::serious("prefix", format!("{what}: {why}"), fix),
+                source => {
+                    let text = format!("{what}, requested by {source}, is not used: {why}");
+                    NodeProblem::minor("entry", text, fix)
+                }
+            }
+        })
+        .collect();
+    all.extend(state.unsaved.iter().map(|why| {
+        let text = format!(
+            "pods and routes added by command could not be saved and will be lost at the next restart: {why}"
+        );
+        let fix = "free disk space, and make the directory writable; Viaduct retries every second";
+        NodeProblem::minor("entry", text, Some(fix.to_owned()))
+    }));
+    all.extend(state.problem.iter().map(|why| {
+        let text = format!("updates from other nodes are not being applied: {why}");
+        let fix = "Viaduct tries again by itself; if this lasts, restart it (open connections survive), and send a \
+                    bug report (viaduct bugreport)";
+        NodeProblem::serious("gossip", text, Some(fix.to_owned()))
+    }));
+    all
+}
+
+/// The suggested fix when API servers are unreachable or reject requests.
+const API_SERVERS: &str = "check that an API server is running and reachable from this node (`servers` in [kubernetes]; \
+     curl -k https://ADDRESS:6443/readyz). If it rejects requests, give this node a valid token \
+     or certificate, and apply the ClusterRole in deploy/rbac.yaml";
+
+/// Reports failures to read the cluster's objects, and rejected entries of Node objects.
+fn cluster(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let fix = match &view.config().kubernetes {
+        Some(KubernetesConfig::Manifests(directory)) => format!(
+            "correct the files in {}: they are read again when they change",
+            directory.display()
+        ),
+        _ => API_SERVERS.to_owned(),
+    };
+    let stale = view.state.cluster.as_ref().and_then(|it| it.stale_since);
+    let stale = stale.map(|since| {
+        let ago = viaduct_gossip::unix_seconds().saturating_sub(since);
+        let text = format!(
+            "no Kubernetes API server has responded for {ago} s; Viaduct continues with the last \
+             known state"
+        );
+        NodeProblem::minor("kubernetes", text, Some(fix.clone())).with_key("silent".to_owned())
+    });
+    let source = view.state.cluster.iter().flat_map(|it| &it.problems);
+    let mut all: Vec<_> = source
+        .map(|text| NodeProblem::minor("kubernetes", text.clone(), Some(fix.clone())))
+        .chain(stale)
+        .collect();
+    let refused = view.state.merged.refused.iter();
+    let objects = refused.filter(|it| is_of_node_object(view, it));
+    let objects = objects
+        .map(|it| NodeProblem::minor("kubernetes", describe_rejected_entry(it), it.mend.clone()));
+    let objects: Vec<_> = objects.collect();
+    let more = objects.len().saturating_sub(MAX_NAMED);
+    all.extend(objects.into_iter().take(MAX_NAMED));
+    if more > 0 {
+        let text = format!("{more} more entries of Node objects are not used");
+        let fix = "`viaduct peers` lists them, with fixes";
+        all.push(NodeProblem::minor("kubernetes", text, Some(fix.to_owned())));
+    }
+    all
+}
+
+/// Reports the traffic that is denied because Cilium's policies cannot be evaluated.
+fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let config = Some(view.config()).filter(|it| it.cilium_policies)?;
+    if config.has_api_servers() && !view.state.cluster.as_ref()?.synced {
+        let text = "pods are isolated until Cilium's policies have been listed".to_owned();
+        let fix = Some(API_SERVERS.to_owned());
+        return Some(NodeProblem::serious("kubernetes", text, fix));
+    }
+    let prefixes = &config.networks.first()?.pod_prefixes;
+    let pods = view.state.merged.wanted.ports.iter();
+    let mut addresses = pods
+        .filter(|it| it.network == 0)
+        .flat_map(|it| &it.addresses);
+    let taken = addresses.find(|it| gateway_address(prefixes, it.is_ipv6()) == Some(**it))?;
+    let text = format!(
+        "external clients cannot reach other nodes' pods: a pod has {taken}, which Cilium's \
+         policies need for SNAT"
+    );
+    let fix = "give the pod another address".to_owned();
+    Some(NodeProblem::minor("entry", text, Some(fix)))
+}
+
+fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let is_warning = |it: &viaduct_model::Problem| is_warning_effect(&it.effect);
+    let mut all = object_problems(view);
+    // With policies off, every policy is a problem. They must not displace the others.
+    all.sort_by_key(is_warning);
+    let more = all.len().saturating_sub(LISTED_OBJECTS);
+    let rest = (more > 0).then(|| {
+        let text = format!("{more} more problems with Kubernetes objects");
+        let fix = "the agent's log lists all of them";
+        NodeProblem {
+            effect: is_warning(&all[LISTED_OBJECTS]).then(|| all[LISTED_OBJECTS].effect.clone()),
+            ..NodeProblem::minor("object", text, Some(fix.to_owned()))
+        }
+    });
+    let listed = all.into_iter().take(LISTED_OBJECTS);
+    listed.map(NodeProblem::from).chain(rest).collect()
+}
+
+/// Returns whether the rejected entry `refused` comes from a Node object. Returns `false` for a
+/// rejected policy, which is reported separately as a problem with a Kubernetes object.
+pub(super) fn is_of_node_object(view: &ReportView<'_>, refused: &RejectedEntry) -> bool {
+    let mut clusters = view.state.cluster.iter();
+    let is_policy = clusters.any(|it| {
+        it.cluster.cluster_policies.contains_key(&refused.node)
+            && !it.cluster.nodes.contains_key(&refused.node)
+    });
+    refused.source == Source::Kubernetes && !refused.notice && !is_policy
+}
+
+/// Describes a rejected entry of a Node object or a gossip record.
+pub(super) fn describe_rejected_entry(refused: &RejectedEntry) -> String {
+    let RejectedEntry {
+        node, what, why, ..
+    } = refused;
+    format!("{what} of node {node} is not used: {why}")
+}
+
+/// Reports the gossip peers whose announcements this node rejects. An unreachable peer does not
+/// count, because the record of a removed node stays until it is forgotten.
+fn rejected_announcements(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let (nodes, me) = (&view.gossip.as_ref()?.nodes, &view.config().node.name);
+    let is_live_peer = |name: &String| name != me && nodes.get(name).is_some_and(|it| it.answers);
+    let mut rejected: Vec<_> = (view.state.merged.refused.iter())
+        .filter(|it| it.source == Source::Gossip && !it.notice && is_live_peer(&it.node))
+        .collect();
+    rejected.dedup_by(|a, b| a.node == b.node);
+    let failures = rejected.into_iter().map(|it| {
+        let usual = "make both nodes' [[networks]] and allowlists agree (viaduct peers)";
+        let fix = it.mend.as_deref().unwrap_or(usual);
+        (describe_rejected_entry(it), fix.to_owned())
+    });
+    let peers = nodes.keys().filter(|it| *it != me).count();
+    summarize(
+        "route",
+        "peers announce routes that are rejected",
+        peers,
+        failures,
+    )
+}
+
+fn node_ports(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let frontends = view.state.services.as_ref()?.iter();
+    let open = frontends.filter(|it| it.1.node_port).map(|it| it.0.address);
+    let (text, fix) = closed_node_ports(view.config(), view.state.cluster.as_ref()?, open)?;
+    Some(NodeProblem::minor("service", text, Some(fix)).with_key(CLOSED_NODE_PORTS.to_owned()))
+}
+
+/// Reports that another node has the same name as this one.
+fn duplicate_name(gossip: &GossipStatus) -> Option<NodeProblem> {
+    let other = gossip.yielded.as_ref()?;
+    let text = format!(
+        "the node at {} has the same name as this one, which therefore announces nothing to other nodes",
+        other.address
+    );
+    let fix = "give one of them another name (`name` in [node]), and restart it";
+    Some(NodeProblem::serious("gossip", text, Some(fix.to_owned())))
+}
+
+fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let ports = &view.agent.ports;
+    let pods = PodLookup::new(view.state);
+    let down = ports.iter().filter_map(|pod| match &pod.state {
+        PortState::Up | PortState::Kernel { .. } => None,
+        PortState::Down { reason, mend: fix } => {
+            let known = pods.by_port(pod);
+            let name = known.map_or_else(|| pod.name.clone(), ToString::to_string);
+            let text = format!("{name} ({}): {reason}", pod.interface);
+            Some((text, fix.clone()))
+        }
+    });
+    summarize(
+        "pod",
+        "pods are not connected to Viaduct",
+        ports.len(),
+        down,
+    )
+}
+
+/// Reports the networks to which no more containers can be connected. Reports nothing if this node
+/// has no containers, because then no container runtime needs the capacity.
+fn full_networks(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let state = view.state;
+    if state.desired.containers().next().is_none() {
+        return Vec::new();
+    }
+    let networks = view.config().networks.iter().enumerate();
+    let full = networks.filter_map(|(index, network)| {
+        let why = capacity_error(state, index)?;
+        let text = format!(
+            "no more containers can be connected to the network {}: {why}",
+            network.name
+        );
+        let fix = "stop containers, or raise this node's limits (`pod_prefixes`, `workers.max_pods`); the kubelet's `maxPods` must not be higher";
+        Some(NodeProblem::minor("pod", text, Some(fix.to_owned())).with_key(format!("full {index}")))
+    });
+    full.collect()
+}
+
+fn routes(view: &ReportView<'_>) -> Option<NodeProblem> {
+    // An underlay problem breaks every route, and is already reported.
+    if view.agent.underlay_problem.is_some() {
+        return None;
+    }
+    let routes = &view.agent.routes;
+    let down = routes.iter().filter_map(|route| match &route.state {
+        RouteState::Resolved { .. } => None,
+        RouteState::Unresolved { reason, mend: fix } => {
+            let text = format!("{} via {}: {reason}", route.prefix, route.vtep);
+            Some((text, fix.clone()))
+        }
+    });
+    summarize("route", "routes cannot be used", routes.len(), down)
+}
+
+/// Reports the routes that have a resolved next hop but also have a warning, for example that their
+/// MTU is too small.
+fn route_warnings(view: &ReportView<'_>) -> Option<NodeProblem> {
+    let routes = &view.agent.routes;
+    let warnings = routes.iter().filter_map(|route| match &route.state {
+        RouteState::Resolved { warning, .. } => {
+            let warning = warning.as_ref()?;
+            let text = format!("{} via {}: {warning}", route.prefix, route.vtep);
+            let fix = "raise the MTU of the network between the nodes";
+            Some((text, fix.to_owned()))
+        }
+        RouteState::Unresolved { .. } => None,
+    });
+    let what = "routes cannot forward all packets";
+    summarize("route", what, routes.len(), warnings)
+}
+
+/// Reports LoadBalancer Services that lack an address, and failures to announce addresses.
+fn services(view: &ReportView<'_>) -> Vec<NodeProblem> {
+    let balancing = &view.balancing;
+    let lacking = balancing.lacking.iter();
+    let fix = "add addresses to a pool in [load_balancer], or change what the Service requests";
+    let lacking = lacking.map(|(service, why)| {
+        let text = format!("{} {why}", service.name);
+        (text, fix.to_owned())
+    });
+    let all = balancing.services + balancing.lacking.len();
+    let what = "LoadBalancer Services lack an address";
+    let lacking = summarize("service", what, all, lacking);
+    let faults = balancing.faults.iter();
+    let faults = faults.map(|text| NodeProblem::minor("underlay", text.clone(), None));
+    lacking.into_iter().chain(faults).collect()
+}

@@ -1,0 +1,348 @@
+//! Starts the agent, runs its tasks and shuts it down. This is where the control plane and the
+//! datapath are connected.
+
+mod datapath;
+mod initial_state;
+mod shutdown;
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use viaduct_api::finding::Finding;
+use viaduct_api::socket::ControlSocket;
+use viaduct_cni::startup::StartupNote;
+pub use viaduct_cni::startup::describe as describe_startup;
+use viaduct_config::Config;
+use viaduct_fib::{FibPublisher, FibReaderFactory};
+use viaduct_gossip::{Gossip, GossipHandle};
+use viaduct_netlink::Kernel;
+use viaduct_process::signals::ShutdownSignals;
+use viaduct_process::{http, rlimits};
+use viaduct_reconciler::{Agent, StatusHandle, has_fallback, preview};
+use viaduct_router::{Router, attached_program_ids, trim_heap};
+
+use self::datapath::{data_plane, finish_takeover, install_steering_filters, record_pin_ownership};
+use self::initial_state::{
+    await_cluster, initial_compile, initial_merge, initial_plan_inputs, initial_remote_pods,
+    recover, start_encryption, start_gossip,
+};
+use self::shutdown::{
+    abort_startup, announce_exit, apply_exit_policy, await_exit, end_resumed_sessions, exit_result,
+    unless_stopped,
+};
+use crate::bgp::BgpManager;
+use crate::cni::CniHandler;
+use crate::control_socket::handlers::ControlHandler;
+use crate::datapath::options::{agent_options, router_options};
+use crate::datapath::shared_router::SharedRouter;
+use crate::domains::DomainPolicies;
+use crate::encryption::EncryptionManager;
+use crate::gossip::announcer::NodeAdvertiser;
+use crate::health::health_checks;
+use crate::health::node_status::report_node_status;
+use crate::health::systemd::SystemdNotifier;
+use crate::kubernetes::cluster::{self, ClusterWatch};
+use crate::load_balancer::attraction::Departure;
+use crate::orchestrator::{Orchestrator, OrchestratorHandle};
+use crate::preflight;
+use crate::process::liveness::ControlHeartbeat;
+use crate::process::locks::{NamespaceLock, is_running, lock, remove_runtime_files};
+use crate::process::{panics, runtime};
+use crate::report::not_ready;
+use crate::services::l2_announcer::{self, L2AnnouncerStatus};
+use crate::services::maps::ServiceMaps;
+use crate::services::{nat_offload, node_ports};
+use crate::util::problem_list::ProblemList;
+use crate::{dns, flows, metrics, status_page};
+
+/// The delay before retrying to create the control socket when the filesystem is full.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs the agent until it receives a shutdown signal. With `install_cni`, installs the CNI plugin
+/// once the agent is ready.
+///
+/// # Errors
+/// If a preflight check fails, which leaves the host unchanged. Also if startup fails, an essential
+/// thread panics, or the node's podCIDRs change.
+pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
+    runtime()?.block_on(async {
+        // Catch signals first, so that none can kill the process halfway through startup.
+        let mut stop = ShutdownSignals::install()?;
+        let hang_up = signal(SignalKind::hangup()).context("cannot catch SIGHUP")?;
+        rlimits::raise();
+        let node = &config.node.name;
+        let running = is_running(&config.runtime, node);
+        fail_on_fatal(&preflight::findings(config, running))?;
+        // Without the file, the namespace lock still excludes a second agent.
+        let _lock = unless_full(lock(&config.runtime, node))?;
+        let startup = StartupNote::new(&config.runtime.directory, node);
+        let mut cluster = cluster::start(config)?;
+        let bgp = BgpManager::load(config);
+        let complete = async {
+            let mut whole = match &mut cluster {
+                None => config.clone(),
+                Some(cluster) => await_cluster(cluster, config, &startup, &bgp).await?,
+            };
+            cluster::adopt_vtep_macs(&mut whole).await?;
+            Ok(whole)
+        };
+        let completed = unless_stopped(&mut stop, Box::pin(complete)).await;
+        let Ok(Some(whole)) = completed else {
+            end_resumed_sessions(config, &bgp).await;
+            return completed.map(drop);
+        };
+        let result = Box::pin(serve(
+            &whole,
+            (cluster, install_cni, startup, bgp.clone()),
+            &mut stop,
+            hang_up,
+        ))
+        .await;
+        if result.is_err() {
+            end_resumed_sessions(config, &bgp).await;
+        }
+        remove_runtime_files(&config.runtime, node);
+        // The file records the network namespace of the attached programs, so keep it while any
+        // remain.
+        let pins = config.runtime.pin_directory(node);
+        if !config.slow_path.enabled && attached_program_ids(&pins).is_empty() {
+            let _ = std::fs::remove_file(config.runtime.sysctls_path(node));
+        }
+        result
+    })
+}
+
+/// Logs a warning and returns `Ok(None)` if `result` is a failure to create a file on a full
+/// filesystem. Any other error is returned unchanged, and a successful value is wrapped in `Some`.
+fn unless_full<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    let kind = |error: &anyhow::Error| error.downcast_ref::<io::Error>().map(io::Error::kind);
+    match result {
+        Err(error) if matches!(kind(&error), Some(StorageFull | QuotaExceeded)) => {
+            tracing::warn!("{error:#}; starting without it");
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+/// Serves the control socket. If the socket could not be created at startup, first retries creating
+/// it until that succeeds.
+async fn serve_control(
+    mut socket: Option<ControlSocket>,
+    config: &Config,
+    handler: ControlHandler,
+) -> Infallible {
+    loop {
+        if let Some(socket) = &mut socket {
+            let answer = move |request| handler.clone().handle(request);
+            return socket.serve(answer).await;
+        }
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
+        let _ = std::fs::create_dir_all(&config.runtime.directory);
+        socket = bind_control_socket(config).ok();
+    }
+}
+
+fn bind_control_socket(config: &Config) -> anyhow::Result<ControlSocket> {
+    ControlSocket::bind(&config.runtime.socket_path(&config.node.name))
+}
+
+/// Handles the findings of the startup checks. Warnings are logged. If any findings are fatal,
+/// returns a single error that lists all the fatal findings.
+fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
+    for problem in findings.iter().filter(|finding| !finding.is_error()) {
+        tracing::warn!("{}", problem.text);
+    }
+    let refused: Vec<&str> = findings
+        .iter()
+        .filter(|finding| finding.is_error())
+        .map(|finding| finding.text.as_str())
+        .collect();
+    ensure!(refused.is_empty(), refused.join("\n"));
+    Ok(())
+}
+
+async fn serve(
+    config: &Config,
+    (cluster, install_cni, note, bgp): (Option<ClusterWatch>, bool, StartupNote, BgpManager),
+    stop: &mut ShutdownSignals,
+    hang_up: Signal,
+) -> anyhow::Result<()> {
+    panics::install_hook();
+    let _namespace = NamespaceLock::take(&config.node.name)?;
+    let kernel = Kernel::open()?;
+    let cluster_state = cluster.as_ref().map(|it| it.states.borrow().clone());
+    let desired = recover(config, &kernel, cluster_state.as_ref()).await?;
+    let mut options = agent_options(config);
+    let addresses = preview(&kernel, &options).await?.addresses;
+    record_pin_ownership(config);
+    let encryption = EncryptionManager::new(config)?;
+    let gossip = start_gossip(&desired, addresses, &encryption, cluster_state.as_ref())?;
+
+    let (services, (publisher, readers)) = (ServiceMaps::new(config), FibPublisher::new());
+    let router = start_router(config, &readers)?;
+    let sources = (gossip.as_ref(), cluster_state.as_ref());
+    let merged = Arc::new(initial_merge(&mut options, &desired, addresses, sources));
+    let remote_pods = initial_remote_pods(config, gossip.as_ref(), &merged);
+    let cluster_state = cluster_state.map(|it| remote_pods.merge_into(it));
+    let cluster_states = cluster.as_ref().map(|it| it.states.clone());
+    let dns = dns::start(config, &kernel, cluster_states.clone()).await?;
+    let dns_addresses = dns::serving_addresses(dns.as_deref());
+    let sources = (gossip.as_ref(), cluster_state.as_ref());
+    let domains = DomainPolicies::new(config, dns.clone());
+    let own_dns = dns_addresses.borrow().clone();
+    let compiled = initial_compile(&mut options, &desired, sources, &own_dns, &domains);
+    // Bind before the pods can use up the file descriptors.
+    let socket = unless_full(bind_control_socket(config))?;
+    drop(note);
+    let had_fallback = has_fallback(&kernel).await?;
+    let inputs = initial_plan_inputs(&options, &desired, &merged, sources);
+    let starting = async {
+        start_encryption(&encryption, inputs, &mut options, addresses).await?;
+        let plane = data_plane(config, router.clone(), &services);
+        Ok(Agent::start(options, publisher, plane).await?)
+    };
+    let started = unless_stopped(stop, Box::pin(starting)).await;
+    let Ok(Some(agent)) = started else {
+        end_resumed_sessions(config, &bgp).await;
+        let parts = (router, &encryption);
+        return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
+    };
+    encryption.confine_vxlan_devices(&agent.status().get());
+    let control = (agent.status(), agent.handle());
+    let handle = gossip.as_ref().map(Gossip::handle);
+    let others = (handle.clone(), cluster_states, dns_addresses);
+    let found = (merged, compiled, remote_pods);
+    let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.advertisements());
+    let (mut orchestrator, changes) =
+        Orchestrator::new(desired, control.clone(), others, announcer, found, hang_up)?;
+    let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
+    let (departures, departure) = watch::channel(None);
+    let watched = (changes.states(), departure.clone(), services.clone());
+    let balancer = l2_announcer::run(handle.clone(), watched, control.clone(), report);
+    let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
+    let nodes = handle.as_ref().map(GossipHandle::nodes);
+    let encrypting = encryption.run(changes.states(), nodes, control, &kernel);
+    let handler = ControlHandler {
+        containers: CniHandler::new(changes.clone(), agent.status(), router.clone()),
+        router: router.clone(),
+        agent: agent.status(),
+        orchestrator: changes,
+        gossip: handle,
+        services: services.clone(),
+        encryption: encryption.clone(),
+        bgp,
+        health: ProblemList::default(),
+        metrics: ProblemList::default(),
+        page: ProblemList::default(),
+        contact: cluster.as_ref().and_then(|it| it.contact.clone()),
+        heartbeat: ControlHeartbeat::default(),
+        dns: dns.clone(),
+        started: Instant::now(),
+        history: Arc::default(),
+        balancing,
+        tables: readers,
+        table_sample: watch::Sender::default(),
+        flows: flow_thread.as_ref().map(flows::FlowThread::flows),
+    };
+    let _http = http::HttpThread::start(serve_http(handler.clone()))?;
+    finish_takeover(&router, &handler.orchestrator.states().borrow());
+    let supervisor = notify_ready(config);
+
+    let mut failure = None;
+    let node_status = report_node_status(cluster, config, handler.clone(), install_cni);
+    let stop = async {
+        failure = await_exit(stop, &router, node_status, encrypting).await;
+        announce_exit(&handler, &supervisor, &departures, failure.is_some()).await;
+        tokio::join!(dns::fail_over(dns.as_deref()), domains.fail_over());
+    };
+    // Of these tasks, only the reconciler ever returns.
+    let plane = tokio::select! {
+        plane = agent.run(stop) => plane,
+        never = orchestrator.run() => match never {},
+        never = background_tasks(config, &handler, &supervisor, departure) => match never {},
+        never = domains.maintain(&router) => match never {},
+        never = balancer => match never {},
+        never = serve_control(socket, config, handler.clone()) => match never {},
+        never = async { match &dns { Some(dns) => dns.maintain(&kernel).await, None => pending().await } } => match never {},
+        never = async { match gossip { Some(gossip) => gossip.run().await, None => pending().await } } => match never {},
+    };
+    apply_exit_policy(config, &kernel, &router, (&services, &encryption)).await;
+    drop(plane);
+    exit_result(failure)
+}
+
+fn start_router(config: &Config, readers: &FibReaderFactory) -> anyhow::Result<SharedRouter> {
+    let mut router = Router::start(router_options(config), readers)?;
+    install_steering_filters(&mut router, config)?;
+    Ok(SharedRouter::new(router))
+}
+
+/// Announces that the agent is ready, by notifying systemd, printing to stdout and writing to the
+/// log. Returns the systemd notifier for later updates.
+fn notify_ready(config: &Config) -> SystemdNotifier {
+    // The start has freed about 15 MB of temporary data.
+    trim_heap();
+    let supervisor = SystemdNotifier::from_env();
+    supervisor.notify("READY=1");
+    // Stdout may be closed.
+    let _ = writeln!(io::stdout(), "ready");
+    tracing::info!(node = config.node.name, "ready");
+    supervisor
+}
+
+/// Serves the health checks, the metrics and the status page.
+async fn serve_http(handler: ControlHandler) -> Infallible {
+    tokio::select! {
+        never = health_checks::serve(handler.clone()) => never,
+        never = metrics::serve(handler.clone()) => never,
+        never = status_page::serve(handler) => never,
+    }
+}
+
+/// Starts the flow recording thread, if flow recording is enabled. Dropping the returned value
+/// exports the flows that are still pending.
+fn start_flow_thread(
+    router: &SharedRouter,
+    changes: &OrchestratorHandle,
+    agent: StatusHandle,
+) -> anyhow::Result<Option<flows::FlowThread>> {
+    let observer = router.lock().take_observer();
+    let observer = observer.context("cannot start recording flows")?;
+    let thread = observer.map(|it| flows::FlowThread::start(it, changes.states(), agent));
+    thread.transpose()
+}
+
+/// Runs the control thread's background tasks: the Services' BPF maps, BGP routes, counter
+/// sampling, problem logging, the heartbeat and the systemd watchdog.
+async fn background_tasks(
+    config: &Config,
+    handler: &ControlHandler,
+    supervisor: &SystemdNotifier,
+    departure: watch::Receiver<Option<Departure>>,
+) -> Infallible {
+    let states = handler.orchestrator.states();
+    let is_ready = async || {
+        let services = handler.orchestrator.state().services;
+        handler.services.await_frontends(services.as_deref()).await
+            && not_ready(&handler.troubles().await).is_none()
+    };
+    tokio::select! {
+        never = handler.bgp.run(states.clone(), handler.agent.clone(), departure, is_ready) => never,
+        never = nat_offload::run(handler.router.clone()) => never,
+        never = node_ports::run(handler.router.clone(), config) => never,
+        never = handler.services.run(&handler.router, states, &handler.agent) => never,
+        never = handler.sample_counters() => never,
+        never = handler.sample_tables() => never,
+        never = handler.log_object_problems() => never,
+        never = handler.heartbeat.beat(&handler.orchestrator.compiling_since) => never,
+        never = supervisor.run(handler) => never,
+    }
+}

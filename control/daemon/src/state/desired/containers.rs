@@ -1,0 +1,186 @@
+//! The containers in the desired state: their names, their hostPorts and their released addresses.
+
+use std::collections::BTreeMap;
+
+use viaduct_cni::protocol::{AttachmentId, CniError, PortMapping, PortMappingProtocol, code};
+use viaduct_config::{ConfigEntry, Endpoint, PodEntry};
+use viaduct_netlink::{Kernel, LinkInfo};
+use viaduct_reconciler::HostPort;
+
+use super::DesiredState;
+use crate::state::checkpoint::{
+    CheckpointEntry, ContainerRecord, ReleasedAddress, StoredInterface,
+};
+
+/// The maximum number of characters of a container's name that are used in the name of the
+/// container's pod entry. The limit leaves room for a suffix that makes the entry's name unique.
+const MAX_NAME_LEN: usize = 220;
+
+impl DesiredState {
+    /// Returns a pending change that adds a container to the desired state. The container's veth
+    /// pair must already exist. Fails if one of the container's hostPorts is taken, or if the
+    /// endpoint is invalid.
+    pub(crate) async fn with_container(
+        &self,
+        mut endpoint: Endpoint,
+        container: ContainerRecord,
+    ) -> anyhow::Result<Self> {
+        self.check_host_ports(&container)?;
+        endpoint.name = self.unique_name(&container);
+        let mut desired = self.clone();
+        desired.config.add_endpoint(endpoint.clone())?;
+        let kernel = Kernel::open()?;
+        let device = StoredInterface::lookup(&kernel, &endpoint.interface, &self.netns).await;
+        let network = self.config.networks[endpoint.network].name.as_str();
+        let command = CheckpointEntry::for_container(endpoint, Some(network), container, device);
+        desired.commands.push(command);
+        Ok(desired)
+    }
+
+    /// Returns a unique, readable name for a container's pod entry. The name is based on the
+    /// Kubernetes pod name, or else the container name, or else the short container ID.
+    pub(super) fn unique_name(&self, container: &ContainerRecord) -> String {
+        let id = &container.id;
+        let pod = container.pod.as_ref().map(ToString::to_string);
+        let known = pod.or_else(|| container.name.clone()).unwrap_or_default();
+        let known = known
+            .chars()
+            .filter(|c| !c.is_whitespace() && !c.is_control());
+        let mut name: String = known.take(MAX_NAME_LEN).collect();
+        if name.is_empty() {
+            name = id.container.chars().take(12).collect();
+        }
+        if id.interface != "eth0" {
+            name = format!("{name}:{}", id.interface);
+        }
+        if self.config.pods.iter().any(|pod| pod.name == name) {
+            // The pod's previous sandbox still exists, or another container ID has the same prefix.
+            name = format!("{name}~{}", container.attached.host_interface);
+        }
+        name
+    }
+
+    /// Iterates over all containers, together with their stored pod entries. Containers whose
+    /// entries are invalid under the current configuration are included.
+    pub(crate) fn containers(&self) -> impl Iterator<Item = (&PodEntry, &ContainerRecord)> {
+        self.commands.iter().filter_map(|command| match command {
+            CheckpointEntry {
+                entry: ConfigEntry::Port(pod),
+                container: Some(container),
+                ..
+            } => Some((pod, container)),
+            _ => None,
+        })
+    }
+
+    /// Checks whether the configuration or a container's record refers to the host interface
+    /// `name`.
+    pub(crate) fn has_interface(&self, name: &str) -> bool {
+        let mut containers = self.containers();
+        self.config.pods.iter().any(|pod| pod.interface == name)
+            || containers.any(|(_, it)| it.attached.host_interface == name)
+    }
+
+    /// Returns the containers whose host interface is missing. An interface is missing if no link
+    /// in `links` has that interface's name or ifindex.
+    pub(crate) fn without_interface(&self, links: &[LinkInfo]) -> Vec<AttachmentId> {
+        let gone = self.commands.iter().filter_map(|command| {
+            let container = command.container.as_ref()?;
+            let name = &container.attached.host_interface;
+            let index = (command.device.as_ref()).map(|it| it.id_in(&self.netns).index);
+            let is_it = |link: &LinkInfo| link.name == *name || Some(link.index) == index;
+            (!links.iter().any(is_it)).then(|| container.id.clone())
+        });
+        gone.collect()
+    }
+
+    /// Returns the recently released container addresses.
+    pub(crate) fn released(&self) -> &[ReleasedAddress] {
+        &self.released
+    }
+
+    /// Returns a pending change that removes the containers `ids` from the desired state. The
+    /// change also starts the cool-down period during which the containers' addresses are not
+    /// reused. `now` is in seconds since boot.
+    pub(crate) fn without_containers(&self, ids: &[AttachmentId], now: u64) -> Self {
+        let mut desired = self.clone();
+        let cool_down = self.config.containers.cool_down.as_secs();
+        desired.released.retain(|it| now < it.at + cool_down);
+        let gone = |command: &CheckpointEntry| {
+            command
+                .container
+                .as_ref()
+                .is_some_and(|it| ids.contains(&it.id))
+        };
+        for pod in self.config.pods.iter().skip(self.file.pods.len()) {
+            let mut commands = self.commands.iter().filter(|command| gone(command));
+            if commands.any(|command| command.entry.key() == Some(&pod.name)) {
+                let network = &self.config.networks[pod.network].name;
+                desired
+                    .released
+                    .extend(pod.addresses.iter().map(|&address| ReleasedAddress {
+                        network: network.clone(),
+                        address,
+                        at: now,
+                    }));
+            }
+        }
+        desired.commands.retain(|command| !gone(command));
+        desired.rebuild_config();
+        desired
+    }
+
+    /// Returns the hostPort mappings of each container, by pod name.
+    pub(crate) fn host_ports(&self) -> BTreeMap<&str, Vec<HostPort>> {
+        let named = self.containers();
+        let named = named.filter_map(|(pod, it)| Some((pod.name.as_deref()?, it)));
+        let ports = |it: &ContainerRecord| it.port_mappings.iter().map(host_port).collect();
+        named.map(|(name, it)| (name, ports(it))).collect()
+    }
+
+    /// Fails if one of the container's hostPorts is already in use or is requested twice.
+    fn check_host_ports(&self, container: &ContainerRecord) -> Result<(), CniError> {
+        let wanted = &container.port_mappings;
+        for (index, mapping) in wanted.iter().enumerate() {
+            let twice = wanted
+                .iter()
+                .take(index)
+                .any(|other| overlap(mapping, other));
+            let mut others = self.containers();
+            let other =
+                others.find(|(_, it)| it.port_mappings.iter().any(|other| overlap(mapping, other)));
+            let whose = match other {
+                Some((pod, _)) => pod.name.clone().unwrap_or_default(),
+                None if twice => "the same container".to_owned(),
+                None => continue,
+            };
+            let (port, protocol) = (mapping.host_port, host_port(mapping).protocol);
+            let text = format!(
+                "port {port} ({protocol}) of this node is already mapped to {whose}: choose \
+                 another hostPort"
+            );
+            return Err(CniError::new(code::PORT_TAKEN, text));
+        }
+        Ok(())
+    }
+}
+
+fn host_port(mapping: &PortMapping) -> HostPort {
+    HostPort {
+        protocol: match mapping.protocol {
+            PortMappingProtocol::Tcp => viaduct_ir::Protocol::Tcp,
+            PortMappingProtocol::Udp => viaduct_ir::Protocol::Udp,
+            PortMappingProtocol::Sctp => viaduct_ir::Protocol::Sctp,
+        },
+        host: mapping.host_ip.filter(|host| !host.is_unspecified()),
+        port: mapping.host_port,
+        to: mapping.container_port,
+    }
+}
+
+/// Checks whether two hostPort mappings could match the same packet.
+fn overlap(one: &PortMapping, other: &PortMapping) -> bool {
+    let (one, other) = (host_port(one), host_port(other));
+    let apart = matches!((one.host, other.host), (Some(one), Some(other)) if one != other);
+    (one.protocol, one.port) == (other.protocol, other.port) && !apart
+}

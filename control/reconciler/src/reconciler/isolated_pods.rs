@@ -1,0 +1,200 @@
+//! Handles pods that a network policy selects. The eBPF programs (`router/bpf/policy/policy.h`) and the
+//! kernel evaluate their connections, and workers receive only the flows that those allow.
+//!
+//! Enforcement starts only after a pod's rules are installed. It ends as soon as no policy
+//! selects the pod, whether or not its rules have been removed.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tracing::{info, warn};
+use viaduct_fib::PortId;
+use viaduct_ir::Policies;
+use viaduct_policy::ruleset::PolicyRuleset;
+
+use super::Reconciler;
+use super::backoff::InterfaceBackoff;
+use super::endpoint::{DownReason, EndpointState, Port, check_link};
+use crate::data_plane::DataPlane;
+use crate::observe::ObservedPort;
+use crate::options::PortOptions;
+use crate::rules_first::RulesetState;
+
+/// The current network policies and the progress of their enforcement.
+#[derive(Debug, Default)]
+pub(super) struct PolicyEnforcement {
+    policies: Arc<Policies>,
+    /// The state of the nftables rules for `policies`.
+    ruleset: RulesetState,
+    /// The policies whose generation the datapath has, and whether it also has their tables.
+    in_datapath: Option<(Arc<PolicyRuleset>, bool)>,
+    /// Whether the last update of the datapath's list of blocked pods failed. The datapath blocks
+    /// those pods while Viaduct's nftables table is missing.
+    interlock_fails: bool,
+}
+
+impl PolicyEnforcement {
+    /// Returns whether a policy selects `pod`. Policies apply only in the default network.
+    pub(super) fn selects(&self, pod: &PortOptions) -> bool {
+        let mut addresses = pod.addresses.iter();
+        pod.network == 0 && addresses.any(|it| self.policies.selects(it))
+    }
+
+    /// Returns whether every address of `pod` is isolated by a network policy. Audit-only policies
+    /// do not count.
+    fn isolates(&self, pod: &PortOptions) -> bool {
+        let mut addresses = pod.addresses.iter();
+        addresses.all(|it| self.policies.isolated.contains_key(it))
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.policies.addresses()
+    }
+
+    /// Passes the policies to the datapath. The eBPF tables wait until the nftables rules are
+    /// installed, because the old rules would reset a newly allowed connection.
+    fn sync_datapath(
+        &mut self,
+        data_plane: &mut impl DataPlane,
+        compiled: &Arc<PolicyRuleset>,
+        is_installed: bool,
+    ) {
+        if let Some((known, has_tables)) = &self.in_datapath
+            && Arc::ptr_eq(known, compiled)
+            && (*has_tables || !is_installed)
+        {
+            return;
+        }
+        let tables = is_installed.then_some(&compiled.fast_path);
+        match data_plane.set_policies(compiled.generation, tables) {
+            Ok(()) => self.in_datapath = Some((Arc::clone(compiled), is_installed)),
+            // The next round retries.
+            Err(error) => {
+                warn!(%error, "cannot update policies in the datapath; newly denied flows may continue");
+            }
+        }
+    }
+}
+
+impl<D: DataPlane> Reconciler<D> {
+    /// Records the network policies and the state of their nftables rules. Returns the pods that
+    /// must be reconciled because of this update.
+    pub(crate) fn update_policies(
+        &mut self,
+        compiled: &Arc<PolicyRuleset>,
+        ruleset: RulesetState,
+    ) -> Vec<PortId> {
+        self.policies
+            .sync_datapath(&mut self.data_plane, compiled, ruleset.is_installed());
+        let policies = &compiled.policies;
+        let before = std::mem::replace(&mut self.policies.policies, Arc::clone(policies));
+        self.policies.ruleset = ruleset;
+        if before.isolated != policies.isolated || before.audited != policies.audited {
+            self.sync_kernel_addresses();
+            // Lift the interlock before the rules are removed, or it would block the pod's traffic.
+            self.sync_interlock();
+        }
+        let ports = self.ports.iter().filter(|(_, port)| {
+            let isolated = self.policies.selects(&port.options);
+            match port.state {
+                EndpointState::Up { .. } if port.is_policy_enforced() => !isolated,
+                EndpointState::Up { .. } => isolated && ruleset.is_installed(),
+                EndpointState::Isolated { .. } => !isolated,
+                // A pod that is down is checked again anyway.
+                EndpointState::Down(_) => false,
+            }
+        });
+        ports.map(|(&id, _)| id).collect()
+    }
+
+    /// Passes the pods that a network policy isolates to the datapath. The datapath blocks the
+    /// traffic of those pods whenever Viaduct's nftables table is missing
+    /// (`router/bpf/policy/interlock.h`).
+    pub(crate) fn sync_interlock(&mut self) {
+        let ports = self.ports.values();
+        // With encryption, an audited pod that has no other eBPF programs needs the interlock too.
+        let encrypts = self.options.underlay.requires_encryption();
+        let isolated = ports.filter(|port| {
+            self.policies.isolates(&port.options)
+                || (encrypts && self.policies.selects(&port.options))
+        });
+        let interfaces: BTreeSet<u32> =
+            isolated.filter_map(Port::policy_enforced_ifindex).collect();
+        let selected = self.ports.values().filter_map(|port| {
+            let pending = || {
+                port.attached()
+                    .filter(|_| self.policies.selects(&port.options))
+            };
+            port.policy_enforced_ifindex().or_else(pending)
+        });
+        let done = self
+            .data_plane
+            .set_interlocked(&interfaces, &selected.collect());
+        // The next round retries.
+        let failed = std::mem::replace(&mut self.policies.interlock_fails, done.is_err());
+        if let (Err(error), false) = (done, failed) {
+            warn!(%error, "a pod would lose its isolation if the nftables table were removed");
+        }
+    }
+
+    /// Changes a pod's datapath when network policies start or stop selecting the pod. Returns
+    /// `true` if the kernel handles all of its traffic, so that the caller has nothing more to do.
+    pub(super) fn apply_policy_change(
+        &mut self,
+        id: PortId,
+        observed: &ObservedPort,
+        now: Instant,
+    ) -> bool {
+        let Some(port) = self.ports.get(id) else {
+            return false;
+        };
+        let (policed, was) = (
+            self.policies.selects(&port.options),
+            port.is_policy_enforced(),
+        );
+        let attached = port.attached().is_some();
+        if policed == was || (policed && attached && !self.policies.ruleset.is_installed()) {
+            return false;
+        }
+        if policed
+            && !self
+                .data_plane
+                .can_offload_policy_flows(port.options.sockets)
+        {
+            self.isolate(id, observed, now);
+            return true;
+        }
+        if let Err(reason) = self.set_policy_enforced(id, policed) {
+            self.bring_down(id, reason, now);
+        }
+        false
+    }
+
+    /// Detaches the datapath from a pod, so that the kernel handles the pod's traffic. Marks the
+    /// pod as down if its interface is missing or down.
+    fn isolate(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
+        let Some(port) = self.ports.get(id) else {
+            return;
+        };
+        let known = port.mac();
+        let link = observed.link.as_ref().ok_or(DownReason::NoInterface);
+        let carries = link.and_then(|link| check_link(link, u32::MAX));
+        if carries.is_ok() && matches!(port.state, EndpointState::Down(_)) {
+            let pod = &port.options.name;
+            info!(pod, "the pod is up, and uses the kernel fallback");
+        }
+        if port.attached().is_some() {
+            self.bring_down(id, DownReason::Isolated, now);
+        }
+        let mac = observed.mac.or(known);
+        self.set_state(
+            id,
+            carries.map_or_else(EndpointState::Down, |()| EndpointState::Isolated { mac }),
+        );
+        if let Some(port) = self.ports.get_mut(id) {
+            port.backoff = InterfaceBackoff::default();
+        }
+    }
+}

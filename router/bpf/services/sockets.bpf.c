@@ -1,0 +1,377 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Socket load balancing: connect() on a TCP socket gets a backend's address instead of the
+// Service's, so its packets need no NAT. getpeername() returns the Service's address. Needs
+// Linux 5.8. router/src/bpf/socket_lb.rs mirrors the map types.
+//
+// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. The
+// exception is a UDP socket to which an older agent assigned a backend in the pinned maps. It keeps
+// that backend for as long as the backend serves.
+#include "lb_connections.h"
+#include "../base/maps.h"
+#include "../base/packet.h"
+
+#define MAX_SERVICES 65536
+#define MAX_BACKENDS 262144
+#define MAX_NAMESPACES 16384
+// The capacity of the session affinity map, and of each UDP map.
+#define MAX_LRU_ENTRIES 32768
+
+#define ALLOW 1
+#define NSEC_PER_SEC 1000000000ULL
+// The number of attempts to read a Service entry that keeps changing.
+#define MAX_READ_ATTEMPTS 4
+
+// Set by the loader: 1 if the kernel has bpf_skc_to_mptcp_sock(), which needs Linux 5.19 and BTF.
+volatile const __u32 has_mptcp = 0;
+
+struct sock_common {
+	volatile unsigned char skc_state;
+} __attribute__((preserve_access_index));
+
+// The backends of a Service address. A group is immutable: other backends make a new group.
+struct service_map_entry {
+	__u32 group;
+	__u32 backend_count; // 0: the Service is left to NAT on packets
+	__u32 affinity_secs; // the session affinity timeout, or 0 for none
+};
+
+struct group_index_key {
+	__u32 group;
+	__u32 index;
+};
+
+struct group_member_key {
+	__u32 group;
+	struct l4_addr backend;
+};
+
+struct socket_peer_key {
+	__u64 cookie; // of a socket, or of a network namespace in `clients`
+	struct l4_addr peer;
+	__u32 zero;
+};
+
+struct affinity_entry {
+	__u64 last_used_ns; // CLOCK_MONOTONIC
+	struct l4_addr backend;
+	__u32 zero;
+};
+
+struct socket_translation {
+	struct l4_addr service;
+	struct l4_addr backend;
+};
+
+// Keyed by Service address.
+DEFINE_MAP_NO_PREALLOC(frontends, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_addr,
+		       struct service_map_entry);
+
+DEFINE_MAP_NO_PREALLOC(backends, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_index_key,
+		       struct l4_addr);
+
+// The set of backends in each sticky group, including those that only drain.
+DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_member_key, __u32);
+
+// The set of network namespaces whose sockets are load-balanced, keyed by cookie.
+DEFINE_MAP_NO_PREALLOC(namespaces, BPF_MAP_TYPE_HASH, MAX_NAMESPACES, __u64, __u32);
+
+// The programs write the maps below. They are pinned, so they survive agent restarts.
+
+// Session affinity: the last backend for each network namespace and Service.
+DEFINE_MAP(clients, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key,
+	   struct affinity_entry);
+
+// Maps a UDP socket and a Service to the backend that receives the socket's datagrams.
+DEFINE_MAP(chosen, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key, struct l4_addr);
+
+// Maps a UDP socket and a backend to the Service that the backend's replies appear to come from.
+DEFINE_MAP(answers, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key, struct l4_addr);
+
+// The Service and the backend of a connected socket.
+struct {
+	__uint(type, BPF_MAP_TYPE_SK_STORAGE);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__type(key, int);
+	__type(value, struct socket_translation);
+} peers SEC(".maps");
+
+static __always_inline bool l4_addr_equal(const struct l4_addr *a, const struct l4_addr *b)
+{
+	return addr_equal(&a->address, &b->address) && a->port == b->port &&
+	       a->protocol == b->protocol;
+}
+
+// Returns the address that the system call takes or returns. The low byte of IPPROTO_MPTCP is
+// IPPROTO_TCP.
+static __always_inline struct l4_addr get_user_addr(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct l4_addr addr = { .port = ctx->user_port, .protocol = ctx->protocol };
+
+	if (is_ipv6) {
+		__u32 words[4] = { ctx->user_ip6[0], ctx->user_ip6[1], ctx->user_ip6[2],
+				   ctx->user_ip6[3] };
+
+		__builtin_memcpy(&addr.address, words, 16);
+	} else {
+		set_v4mapped(&addr.address, ctx->user_ip4);
+	}
+	return addr;
+}
+
+// Replaces the system call's address with another one of the same family.
+static __always_inline void set_user_addr(struct bpf_sock_addr *ctx, bool is_ipv6,
+					  const struct l4_addr *addr)
+{
+	__u32 words[4];
+
+	__builtin_memcpy(words, &addr->address, 16);
+	if (is_ipv6) {
+		ctx->user_ip6[0] = words[0];
+		ctx->user_ip6[1] = words[1];
+		ctx->user_ip6[2] = words[2];
+		ctx->user_ip6[3] = words[3];
+	} else {
+		ctx->user_ip4 = words[3];
+	}
+	ctx->user_port = addr->port;
+}
+
+// Copies a Service's entry. The kernel may reuse an entry's memory during the copy, so this repeats
+// the lookup until two reads agree.
+static __always_inline bool lookup_service(const struct l4_addr *service,
+					   struct service_map_entry *copy)
+{
+	struct service_map_entry *entry = bpf_map_lookup_elem(&frontends, service);
+
+	for (int i = 0; entry && i < MAX_READ_ATTEMPTS; i++) {
+		*copy = *entry;
+		entry = bpf_map_lookup_elem(&frontends, service);
+		if (entry && entry->group == copy->group &&
+		    entry->backend_count == copy->backend_count &&
+		    entry->affinity_secs == copy->affinity_secs)
+			return true;
+	}
+	return false;
+}
+
+static __always_inline bool netns_is_balanced(struct bpf_sock_addr *ctx)
+{
+	__u64 cookie = bpf_get_netns_cookie(ctx);
+
+	return bpf_map_lookup_elem(&namespaces, &cookie);
+}
+
+static __always_inline bool is_group_member(__u32 group, const struct l4_addr *backend)
+{
+	struct group_member_key key = { .group = group, .backend = *backend };
+
+	return bpf_map_lookup_elem(&members, &key);
+}
+
+// Picks a random backend. With `balances_by_load`, picks two and takes the one with fewer
+// connections from this node. Two choices are enough to keep the load about even (Mitzenmacher,
+// "The Power of Two Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
+static __always_inline bool select_random_backend(const struct service_map_entry *entry,
+						  struct l4_addr *backend)
+{
+	struct group_index_key key = {
+		.group = entry->group,
+		.index = bpf_get_prandom_u32() % entry->backend_count,
+	};
+	struct l4_addr *best = bpf_map_lookup_elem(&backends, &key), *other = 0;
+
+	if (!best)
+		return false;
+	if (balances_by_load && entry->backend_count > 1) {
+		key.index += 1 + bpf_get_prandom_u32() % (entry->backend_count - 1);
+		key.index %= entry->backend_count;
+		other = bpf_map_lookup_elem(&backends, &key);
+	}
+	if (other && connection_count(other) < connection_count(best))
+		best = other;
+	*backend = *best;
+	return true;
+}
+
+// Picks the client's last backend, unless the affinity has expired or the backend has left the
+// group. A client is a network namespace.
+static __always_inline bool select_affinity_backend(struct bpf_sock_addr *ctx,
+						    const struct l4_addr *service,
+						    const struct service_map_entry *entry,
+						    struct l4_addr *backend)
+{
+	struct socket_peer_key key = { .cookie = bpf_get_netns_cookie(ctx), .peer = *service };
+	struct affinity_entry *last = bpf_map_lookup_elem(&clients, &key);
+	struct affinity_entry new = { .last_used_ns = bpf_ktime_get_ns() };
+
+	if (last && new.last_used_ns - last->last_used_ns < entry->affinity_secs * NSEC_PER_SEC)
+		new.backend = last->backend;
+	if (!is_group_member(entry->group, &new.backend) &&
+	    !select_random_backend(entry, &new.backend))
+		return false;
+	bpf_map_update_elem(&clients, &key, &new, BPF_ANY);
+	*backend = new.backend;
+	return true;
+}
+
+static __always_inline bool select_backend(struct bpf_sock_addr *ctx, const struct l4_addr *service,
+					   const struct service_map_entry *entry,
+					   struct l4_addr *backend)
+{
+	if (entry->affinity_secs)
+		return select_affinity_backend(ctx, service, entry, backend);
+	return select_random_backend(entry, backend);
+}
+
+static __always_inline bool connect_to_service(struct bpf_sock_addr *ctx, bool is_ipv6,
+					       const struct l4_addr *service,
+					       const struct service_map_entry *entry)
+{
+	struct socket_translation translation = { .service = *service };
+
+	if (!select_backend(ctx, service, entry, &translation.backend))
+		return false;
+	// The socket may still have an entry from an earlier connect().
+	bpf_sk_storage_delete(&peers, ctx->sk);
+	bpf_sk_storage_get(&peers, ctx->sk, &translation, BPF_SK_STORAGE_GET_F_CREATE);
+	set_user_addr(ctx, is_ipv6, &translation.backend);
+	return true;
+}
+
+static __always_inline void redirect_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct l4_addr service = get_user_addr(ctx, is_ipv6);
+	struct service_map_entry entry;
+
+	if (lookup_service(&service, &entry)) {
+		if (service.protocol == IPPROTO_UDP) {
+			// Once connected, the socket accepts only replies from the Service address.
+			struct socket_peer_key key = {
+				.cookie = bpf_get_socket_cookie(ctx),
+				.peer = service,
+			};
+
+			bpf_map_delete_elem(&chosen, &key);
+		} else if (entry.backend_count && netns_is_balanced(ctx) &&
+			   connect_to_service(ctx, is_ipv6, &service, &entry)) {
+			return;
+		}
+	}
+	bpf_sk_storage_delete(&peers, ctx->sk);
+}
+
+// With MPTCP, this hook gets each subflow's socket, but getpeername() gets the application's.
+static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct sock_common *mptcp = has_mptcp ? (void *)bpf_skc_to_mptcp_sock(ctx->sk) : 0;
+	struct socket_translation *translation;
+
+	// A further subflow joins the backend of the first one.
+	if (mptcp && mptcp->skc_state != BPF_TCP_CLOSE && mptcp->skc_state != BPF_TCP_SYN_SENT)
+		return ALLOW;
+	redirect_connect(ctx, is_ipv6);
+	if (!mptcp)
+		return ALLOW;
+	bpf_sk_storage_delete(&peers, mptcp);
+	translation = bpf_sk_storage_get(&peers, ctx->sk, 0, 0);
+	if (translation)
+		bpf_sk_storage_get(&peers, mptcp, translation, BPF_SK_STORAGE_GET_F_CREATE);
+	return ALLOW;
+}
+
+// Makes a socket's datagrams from this backend appear to come from this Service. Two Services can
+// share a backend.
+static __always_inline void expect_replies(__u64 cookie, const struct l4_addr *backend,
+					   const struct l4_addr *service)
+{
+	struct socket_peer_key key = { .cookie = cookie, .peer = *backend };
+	struct l4_addr *current = bpf_map_lookup_elem(&answers, &key);
+
+	if (!current || !l4_addr_equal(current, service))
+		bpf_map_update_elem(&answers, &key, service, BPF_ANY);
+}
+
+// Sends a datagram to the backend that its socket already has, if that backend still serves.
+static __always_inline int on_sendmsg(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct socket_peer_key key = { .peer = get_user_addr(ctx, is_ipv6) };
+	struct l4_addr *assigned, backend;
+	struct service_map_entry entry;
+
+	if (!lookup_service(&key.peer, &entry))
+		return ALLOW;
+	key.cookie = bpf_get_socket_cookie(ctx);
+	assigned = bpf_map_lookup_elem(&chosen, &key);
+	if (!assigned)
+		return ALLOW;
+	backend = *assigned;
+	if (is_group_member(entry.group, &backend)) {
+		expect_replies(key.cookie, &backend, &key.peer);
+		set_user_addr(ctx, is_ipv6, &backend);
+	} else {
+		// The flow must not jump back if the backend returns.
+		bpf_map_delete_elem(&chosen, &key);
+	}
+	return ALLOW;
+}
+
+static __always_inline int on_recvmsg(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct socket_peer_key key = {
+		.cookie = bpf_get_socket_cookie(ctx),
+		.peer = get_user_addr(ctx, is_ipv6),
+	};
+	struct l4_addr *service = bpf_map_lookup_elem(&answers, &key);
+
+	if (service)
+		set_user_addr(ctx, is_ipv6, service);
+	return ALLOW;
+}
+
+static __always_inline int on_getpeername(struct bpf_sock_addr *ctx, bool is_ipv6)
+{
+	struct socket_translation *translation = bpf_sk_storage_get(&peers, ctx->sk, 0, 0);
+	struct l4_addr peer = get_user_addr(ctx, is_ipv6);
+
+	if (translation && l4_addr_equal(&translation->backend, &peer))
+		set_user_addr(ctx, is_ipv6, &translation->service);
+	return ALLOW;
+}
+
+// Counts a connection from its SYN until it closes. `on_connect` has already selected the backend.
+SEC("sockops")
+int viaduct_sockops(struct bpf_sock_ops *ctx)
+{
+	struct bpf_sock *sk = ctx->sk;
+	struct socket_translation *translation;
+
+	if (!sk)
+		return ALLOW;
+	if (ctx->op == BPF_SOCK_OPS_TCP_CONNECT_CB) {
+		translation = bpf_sk_storage_get(&peers, sk, 0, 0);
+		if (translation)
+			count_connection(ctx, sk, &translation->backend);
+	} else if (ctx->op == BPF_SOCK_OPS_STATE_CB && ctx->args[1] == BPF_TCP_CLOSE) {
+		uncount_connection(sk);
+	}
+	return ALLOW;
+}
+
+#define SOCK_ADDR_PROGRAM(name, handler, is_ipv6) \
+	SEC("cgroup/" #name) \
+	int viaduct_##name(struct bpf_sock_addr *ctx) \
+	{ \
+		return handler(ctx, is_ipv6); \
+	}
+
+SOCK_ADDR_PROGRAM(connect4, on_connect, false)
+SOCK_ADDR_PROGRAM(connect6, on_connect, true)
+SOCK_ADDR_PROGRAM(sendmsg4, on_sendmsg, false)
+SOCK_ADDR_PROGRAM(sendmsg6, on_sendmsg, true)
+SOCK_ADDR_PROGRAM(recvmsg4, on_recvmsg, false)
+SOCK_ADDR_PROGRAM(recvmsg6, on_recvmsg, true)
+SOCK_ADDR_PROGRAM(getpeername4, on_getpeername, false)
+SOCK_ADDR_PROGRAM(getpeername6, on_getpeername, true)
+
+char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -1,0 +1,113 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Moves a flow between the fast path and a worker in AF_XDP mode, without reordering it.
+//
+// A flow starts on the fast path, which queues nothing, so XDP can take it to a worker at any time
+// (xdp_known_flows.h). TCP waits for a few segments: a short connection gains nothing from a worker.
+//
+// A bulk flow returns to the fast path for good, in both directions. Its worker may still hold
+// packets, so the next ones become *followers*. They go to that worker through its upcall veth,
+// where the kernel segments them, and the worker sends them after its queued packets. The flow moves
+// once the worker has sent all followers. Meanwhile the other end's ACKs queue behind them, which
+// makes a TCP sender pause. A flow that does not pause moves after MAX_FOLLOWERS all the same.
+//
+// A NATed flow has no followers.
+#ifndef VIADUCT_FLOW_HANDOVER_H
+#define VIADUCT_FLOW_HANDOVER_H
+
+#include "../flow/flow_table.h"
+#include "heartbeat.h"
+
+// The `stage` of a flow's end. Lower values count its packets with payload. The last two stages
+// have the worker's index added.
+#define STAGE_READY 8
+#define STAGE_ON_WORKER MAX_WORKERS
+#define STAGE_FOLLOWING (2 * MAX_WORKERS)
+
+// Limits the packets of one handover, and the segments that wait for one worker.
+#define MAX_FOLLOWERS 256
+// A follower that its worker has not sent after this time counts as lost.
+#define FOLLOWER_TIMEOUT_NS 200000000
+
+// Returns whether a packet is a GSO packet, or a TCP segment of one. Only the last has PSH.
+static __always_inline bool is_bulk_packet(const struct packet_info *pkt)
+{
+	return pkt->wire_packets > 1 ||
+	       (!pkt->is_pure_ack &&
+		(pkt->tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST | TCP_PSH | TCP_ACK)) == TCP_ACK);
+}
+
+// Records a packet that XDP has not sent to a worker.
+static __always_inline void advance_stage(struct flow_entry *entry, struct flow_end *own,
+					  const struct packet_info *pkt)
+{
+	if (is_bulk_packet(pkt) && !entry->is_bulk)
+		entry->is_bulk = true;
+	if (own->stage < STAGE_READY && !pkt->is_pure_ack)
+		own->stage++;
+}
+
+static __always_inline bool may_use_worker(const struct flow_entry *entry,
+					   const struct flow_end *own, const struct packet_info *pkt)
+{
+	return !entry->is_bulk && !is_bulk_packet(pkt) && own->stage < STAGE_FOLLOWING &&
+	       (own->stage >= STAGE_READY || pkt->protocol != IPPROTO_TCP);
+}
+
+static __always_inline void count_followers(struct worker_heartbeat *beat,
+					    const struct scratch *scratch)
+{
+	beat->follower_queued_ns = scratch->now_ns;
+	__sync_fetch_and_add(&beat->followers_queued, scratch->pkt.wire_packets);
+}
+
+static __always_inline bool only_acknowledges(const struct packet_info *pkt)
+{
+	return pkt->is_pure_ack && !opens_or_closes(pkt);
+}
+
+// Returns the end whose queued packets `scratch->pkt` may have to follow.
+static __always_inline struct flow_end *leading_end(struct flow_entry *entry,
+						    const struct scratch *scratch)
+{
+	__u64 index = scratch->flow.ref.end ^ only_acknowledges(&scratch->pkt);
+
+	barrier_var(index);
+	return &entry->ends[index & 1];
+}
+
+// Returns whether the tracked packet is a follower, and sets `scratch->flow.leader`.
+__noinline int follows_worker(void)
+{
+	struct scratch *scratch = get_scratch();
+	struct flow_entry *entry = scratch ? lookup_entry(scratch, &scratch->flow.ref.key) : 0;
+	struct worker_heartbeat *beat;
+	struct flow_end *end;
+	__s32 waiting;
+	__u8 stage;
+
+	if (!entry)
+		return false;
+	end = leading_end(entry, scratch);
+	scratch->flow.leader = stage = end->stage;
+	beat = lookup_heartbeat(stage % MAX_WORKERS);
+	if (!beat || stage < STAGE_ON_WORKER)
+		return false;
+	if ((__s64)(scratch->now_ns - beat->follower_queued_ns) > FOLLOWER_TIMEOUT_NS)
+		beat->followers_queued = beat->followers_sent;
+	waiting = beat->followers_queued - beat->followers_sent;
+	if (only_acknowledges(&scratch->pkt))
+		return stage >= STAGE_FOLLOWING && waiting > 0;
+	if (!heartbeat_is_fresh(beat) || waiting >= MAX_FOLLOWERS ||
+	    (stage >= STAGE_FOLLOWING && (waiting <= 0 || !--end->followers_left))) {
+		end->stage = STAGE_READY;
+		return false;
+	}
+	if (stage < STAGE_FOLLOWING) {
+		end->followers_left = MAX_FOLLOWERS;
+		end->stage = STAGE_FOLLOWING + stage % MAX_WORKERS;
+	}
+	return true;
+}
+
+#endif

@@ -1,0 +1,60 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Worker liveness. Each worker writes a heartbeat to a memory-mapped array
+// (router/src/bpf/heartbeat.rs). The heartbeat of worker 0 also stands for the agent's.
+#ifndef VIADUCT_HEARTBEAT_H
+#define VIADUCT_HEARTBEAT_H
+
+#include <stdbool.h>
+#include <linux/futex.h>
+
+#include "../base/compat.h"
+#include "../base/scratch.h"
+
+// Set by the loader.
+volatile const __u64 heartbeat_timeout_ns = 500000000;
+
+#define MAX_WORKERS 64
+
+// A worker's shared state. The rounds change in every iteration of the worker's loop, so they
+// have their own cache line. Most packets need only the timestamp, which changes once a millisecond.
+struct worker_heartbeat {
+	__u64 timestamp_ns; // CLOCK_MONOTONIC
+	__u64 running_ns; // like the timestamp, but never withheld; only other workers read it
+	__u32 futex; // a robust futex that the worker's thread holds
+	__u32 timestamp_pad[11];
+	__u32 upcall_round; // the current round on the worker's upcall veth (upcall.h)
+	__u32 underlay_round; // the current round on its AF_XDP sockets at the underlay's queues
+	// The segments that have followed their flow to this worker (flow_handover.h).
+	__u32 followers_sent;
+	__u32 followers_queued; // this field and the next are the only ones that the programs write
+	__u64 follower_queued_ns;
+	__u64 round_pad[5];
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(map_flags, BPF_F_MMAPABLE);
+	__uint(max_entries, MAX_WORKERS);
+	__type(key, __u32);
+	__type(value, struct worker_heartbeat);
+} heartbeat SEC(".maps");
+
+static __always_inline struct worker_heartbeat *lookup_heartbeat(__u32 worker)
+{
+	return bpf_map_lookup_elem(&heartbeat, &worker);
+}
+
+static __always_inline bool heartbeat_is_fresh(const struct worker_heartbeat *beat)
+{
+	// The comparison is signed, because most heartbeats are newer than the coarse clock.
+	return beat && !(beat->futex & FUTEX_OWNER_DIED) &&
+	       (__s64)(packet_time_ns() - beat->timestamp_ns) <= (__s64)heartbeat_timeout_ns;
+}
+
+static __always_inline bool worker_is_alive(__u32 worker)
+{
+	return heartbeat_is_fresh(lookup_heartbeat(worker));
+}
+
+#endif

@@ -1,0 +1,95 @@
+// SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
+//
+// Admits the packets of known flows to the workers. XDP runs on the sender's or the NIC's CPU, so
+// its time limits the packet rate. Other packets go to the tc programs or the steering filter.
+#ifndef VIADUCT_XDP_KNOWN_FLOWS_H
+#define VIADUCT_XDP_KNOWN_FLOWS_H
+
+#include "../workers/admission.h"
+#include "../forward/decap.h"
+#include "../forward/redirect.h"
+#include "xdp_buff.h"
+
+static __always_inline bool parse_for_worker(struct xdp_md *ctx, struct ethhdr *eth, void *end,
+					     struct packet_info *pkt)
+{
+	*pkt = (struct packet_info){};
+	if ((void *)(eth + 1) > end || !parse_packet(eth, end, pkt))
+		return false;
+	discount_damaged_rst(eth + 1, end, pkt);
+	measure_segments(pkt, 0);
+	return pkt->ttl > 1 && !(pkt->tcp_flags & TCP_SYN) && !is_fragment_or_icmp_error(pkt) &&
+	       xdp_frame_len(ctx) + sizeof(struct admission_header) <= upcall_max_frame_len;
+}
+
+// Prepares `admit_packet` for a pod's frame. Returns false if it cannot be admitted.
+static __always_inline bool load_from_pod(struct xdp_md *ctx, __u32 port_id)
+{
+	const struct port *port = lookup_port(port_id).port;
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch || !port || !port->uses_workers)
+		return false;
+	set_flow_origin(scratch, port->network, ctx->ingress_ifindex, 0, HANDLER_NONE);
+	scratch->flow.flags = port->policy_enforced * TRACK_ENFORCED;
+	scratch->xsk.src_id = port_id;
+	scratch->xsk.vni = port->vni;
+	return parse_for_worker(ctx, (void *)(long)ctx->data, (void *)(long)ctx->data_end,
+				&scratch->pkt);
+}
+
+// Prepares `admit_packet` for a VXLAN packet. Returns false if it cannot be admitted.
+__noinline int load_from_underlay(struct xdp_md *ctx)
+{
+	void *end = (void *)(long)ctx->data_end;
+	struct ethhdr *eth = (void *)(long)ctx->data;
+	struct scratch *scratch = get_scratch();
+	const struct network_entry *network;
+	struct outer_info outer = {};
+	struct vxlanhdr *vxlan;
+	struct udphdr *udp;
+	struct route source;
+
+	if (!scratch || (void *)(eth + 1) > end)
+		return false;
+	udp = find_outer_udp(eth, end, &outer.dst, &outer.saddr);
+	if (!udp)
+		return false;
+	barrier_var(udp);
+	vxlan = (void *)(udp + 1);
+	if ((void *)(vxlan + 1) > end)
+		return false;
+	outer.dst.port = udp->dest;
+	outer.vni = vxlan_vni(vxlan);
+	network = lookup_network(scratch, &outer);
+	if (!network || !parse_for_worker(ctx, (void *)(vxlan + 1), end, &scratch->pkt))
+		return false;
+	set_flow_origin(scratch, network->id, node_number(&outer.saddr), outer.vni, HANDLER_NONE);
+	scratch->flow.flags = 0;
+	scratch->xsk.src_id = UNDERLAY_PORT;
+	scratch->xsk.vni = outer.vni;
+	source = lookup_route(network->id, outer.vni, &scratch->pkt.saddr);
+	return source.type == ROUTE_REMOTE && source.in_cluster;
+}
+
+__noinline int admit_packet(struct xdp_md *ctx, __u32 is_evaluated)
+{
+	return admit(is_evaluated, ctx, xdp_is_gso);
+}
+
+// Returns false if the frame has no room for the header.
+__noinline int push_admission_header(struct xdp_md *ctx, __u32 admission)
+{
+	const struct scratch *scratch = get_scratch();
+	struct admission_header *header;
+
+	if (!scratch || bpf_xdp_adjust_head(ctx, -(int)sizeof(*header)))
+		return false;
+	header = (void *)(long)ctx->data;
+	if ((void *)(header + 1) > (void *)(long)ctx->data_end)
+		return false;
+	write_admission_header(header, scratch, admission);
+	return true;
+}
+
+#endif
