@@ -191,7 +191,7 @@ def compare(rows: list[Row], options: argparse.Namespace) -> None:
         print("Sustained rows have the rate in the last third of a turn, and the failures of all turns.")
     if len(turns) < len(samples):
         print(f"Medians of {rounds} rounds of {seconds:g} s.")
-    print("Ratio: Viaduct divided by the baseline, in each round.")
+    print("Ratio: Viaduct divided by the baseline. Min to max: that ratio in single rounds.")
     if noisy := [it for it in background if it > MAX_BACKGROUND_CORES]:
         print(f"WARNING: other processes used up to {max(noisy):.1f} cores before {len(noisy)} of the rounds.")
     machine = describe_machine()

@@ -19,7 +19,7 @@ class Result:
     unit: str
     # The median rate of each column.
     rates: dict[str, float]
-    # The median and the range of the rounds' ratios.
+    # The ratio of the medians, and the range of the rounds' ratios.
     ratio: float
     min_ratio: float
     max_ratio: float
@@ -33,7 +33,7 @@ def summarize(row: Row, samples: dict[Case, list[float]], turns: dict[Case, list
     columns = {name: samples[case] for name, case in row.cases.items()}
     rates = {name: statistics.median(values) for name, values in columns.items()}
     ratios = [ours / (theirs or 1) for ours, theirs in zip(columns["viaduct"], columns["baseline"], strict=True)]
-    ratio = statistics.median(ratios)
+    ratio = rates["viaduct"] / (rates["baseline"] or 1)
     group, unit = row.comparison.title, row.workload.unit
     failures = {name: sum(it.failures for it in turns[case]) for name, case in row.cases.items() if case in turns}
     met = (row.aim is None or ratio >= row.aim) and failures.get("viaduct", 0) <= failures.get("baseline", 0)
@@ -45,7 +45,7 @@ def groups(results: list[Result]) -> Iterator[tuple[str, Iterator[Result]]]:
 
 
 def format_rate(rate: float) -> str:
-    return f"{rate:,.0f}" if rate >= 1000 else f"{rate:.1f}"
+    return f"{rate:,.0f}" if rate >= 1000 else f"{rate:.2f}"
 
 
 def table(results: list[Result]) -> str:

@@ -187,7 +187,7 @@ def print_rate(bed: Testbed) -> None:
     ratio = statistics.median(it[bed.by_name] / it[bed.by_cidr] for it in rounds)
     print(f"\nConnections per second, medians of {len(rounds)}")
     print(f"  Domain rule {by_name:,.0f}, CIDR rule {by_cidr:,.0f}")
-    print(f"  Ratio: {ratio:.2f} (aim {MIN_RATE}: {verdict(-ratio, -MIN_RATE)})")
+    print(f"  Median of the pairs' ratios: {ratio:.2f} (aim {MIN_RATE}: {verdict(-ratio, -MIN_RATE)})")
 
 
 def learn(count: int) -> tuple[float, float]:
