@@ -197,6 +197,7 @@ fn invalid_changes_are_rejected_without_effect() {
             "route add 10.244.3.0/24 --vtep 192.0.2.3".into(),
             "vtep_mac",
         ),
+        ("route add 10.244.3.0/24 --vtep 192.0.2.3".into(), "--peer"),
         ("route del 10.244.2.0/24".into(), "is in"),
         ("route del 10.244.4.0/24".into(), "there is no"),
     ] {

@@ -80,6 +80,7 @@ pub(super) const CASES: &[Case] = &[
     case("check", &["--config {config-1}"]),
     case("check --kubernetes", &["--config {config-3}"]),
     case("interfaces", &["{1}"]),
+    case("pod list", &["{1}"]),
     case("routes", &["{1}", "{1} 10.244.0.0/16"]),
     case("services", &["{1}"]),
     case("peers", &["{1}", "{2}", "{3}"])

@@ -107,9 +107,9 @@ fn the_version_and_the_commit_are_shown() {
         .map(|it| format!(" ({it})"))
         .unwrap_or_default();
     let version = format!("{}{commit}", status.version);
-    assert_eq!(
-        run_ok(Command::new(VIADUCT).arg("--version")),
-        format!("viaduct {version}\n")
-    );
+    for argument in ["--version", "version"] {
+        let output = run_ok(Command::new(VIADUCT).arg(argument));
+        assert_eq!(output, format!("viaduct {version}\n"));
+    }
     assert!(agent.command("status").1.contains(&version));
 }

@@ -10,7 +10,7 @@ use super::Cli;
 const GROUPS: [(&str, &str); 6] = [
     (
         "Inspect",
-        "status top map interfaces routes services peers kubectl",
+        "status top map interfaces routes services peers kubectl version",
     ),
     (
         "Troubleshoot",
@@ -40,6 +40,7 @@ const EXAMPLES: &[&str] = &[
     "kubectl connectivity",
     "kubectl map",
     "kubectl policy generate --namespace shop",
+    "version",
     "doctor",
     "doctor --config /etc/viaduct/viaduct.toml",
     "explain --from shop/web --to shop/db --dport 5432",
@@ -71,6 +72,7 @@ const EXAMPLES: &[&str] = &[
     "leave",
     "pod add --interface veth-web --address 10.244.1.7",
     "pod del veth-web",
+    "pod list",
     "route add 10.244.2.0/24 --vtep 192.0.2.2 --peer node-b",
     "route del 10.244.2.0/24",
 ];

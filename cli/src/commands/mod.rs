@@ -193,7 +193,7 @@ enum Command {
     /// Create the gossip CA and sign node certificates
     #[command(subcommand, name = "ca", alias = "authority")]
     Authority(authority::AuthorityCommand),
-    /// Add or remove a pod interface on a running agent
+    /// Add, remove or list pod interfaces on a running agent
     #[command(subcommand, name = "pod", alias = "port")]
     Port(PortCommand),
     /// Add or remove a static route on a running agent
@@ -211,6 +211,8 @@ enum Command {
     Cleanup(CleanupArgs),
     /// Query all nodes of a Kubernetes cluster through `kubectl`, from any machine
     Kubectl(KubectlArgs),
+    /// Print this program's version and commit
+    Version,
     /// Run the server or client in the test pods of `kubectl viaduct connectivity`
     #[command(subcommand, hide = true)]
     Probe(ProbeCommand),
@@ -353,6 +355,7 @@ impl Command {
             Self::InstallCni(args) => args.run(),
             Self::UninstallCni(places) => uninstall(&places.into()),
             Self::Cleanup(args) => args.run(),
+            Self::Version => write_stdout(&Cli::command().render_version()),
             Self::Completions { shell } => manual::completions(shell),
             Self::Manual { folder } => manual::pages(&folder),
             Self::Bugreport { output, agent } => write_bugreport(output, &agent),

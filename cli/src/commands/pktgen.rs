@@ -120,7 +120,7 @@ pub(crate) struct PktgenArgs {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum HookName {
-    /// Before the network stack; misses packets that the tc fast path delivers to a pod
+    /// Before the network stack; can miss packets that the tc fast path delivers to a pod
     Xdp,
     /// After XDP; sees all packets (needs Linux 6.6)
     Tc,

@@ -4,8 +4,9 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 use viaduct_api::change::{Change, EntryKind};
+use viaduct_api::request::Request;
 
-use crate::client;
+use crate::{client, output};
 
 #[derive(Subcommand)]
 #[expect(clippy::large_enum_variant, reason = "a process has one of them")]
@@ -24,6 +25,8 @@ pub(super) enum PortCommand {
         #[command(flatten)]
         agent: client::AgentClient,
     },
+    /// List the pods' interfaces; the same as `viaduct interfaces`
+    List(client::AgentClient),
 }
 
 #[derive(clap::Args, Serialize)]
@@ -101,6 +104,7 @@ impl PortCommand {
             Self::Del { name, agent } => {
                 client::apply_change(Change::Remove(EntryKind::Port, name), &agent)
             }
+            Self::List(agent) => client::show(&Request::Ports, &agent, output::ports_text),
         }
     }
 }

@@ -235,6 +235,12 @@ spec:
     }
 
     #[test]
+    fn the_protocol_may_precede_the_port() {
+        let reply = |query| render(query).expect(query);
+        assert_eq!(reply("web-1 db udp/53"), reply("web-1 db 53/udp"));
+    }
+
+    #[test]
     fn invalid_queries_return_errors() {
         for (query, why) in [
             ("web-1 db", "specify a source"),
@@ -242,6 +248,7 @@ spec:
             ("nobody db 80", "neither an address nor a pod"),
             ("fd00::9 db 80", "no address family in common"),
             ("web-1 db 80/icmp", "invalid protocol"),
+            ("web-1 db tcp/99999", "invalid port 99999"),
             ("web-1 db ping", "invalid port"),
             ("web-1 db 99999", "invalid port"),
         ] {

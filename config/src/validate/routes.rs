@@ -240,7 +240,7 @@ fn vtep_mac(
         }
         (None, None) => {
             let message = "the VTEP's MAC is missing here; add node = \"node-b\" for a node that runs Viaduct, else \
-                           vtep_mac = \"02:...\"";
+                           vtep_mac = \"02:...\" (in `route add`: --peer or --vtep-mac)";
             problems.report(at, message.into());
             None
         }

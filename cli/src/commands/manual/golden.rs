@@ -98,7 +98,9 @@ fn usage(command: &Command) -> String {
     let mut text = String::new();
     for argument in command.get_arguments() {
         if argument.is_required_set() {
-            write!(text, " {}", syntax(argument)).unwrap();
+            let both = syntax(argument);
+            let long = both.rsplit(", ").next().unwrap_or_default();
+            write!(text, " {long}").unwrap();
         } else if argument.is_positional() {
             write!(text, " [{}]", syntax(argument)).unwrap();
         }

@@ -20,7 +20,7 @@ pub(crate) type Renames = &'static [Rename];
 
 /// Returns the renames for the output of a subcommand, such as `key list`.
 pub(super) fn of_command(command: &str) -> Renames {
-    let command = format!("{command} ");
+    let command = format!("{command} ").replace("pod list ", "interfaces ");
     let entry = COMMANDS
         .iter()
         .find(|it| command.starts_with(&format!("{} ", it.0)));

@@ -86,5 +86,6 @@ fn enum_values_are_renamed_and_data_is_not() {
     let labels = json!({ "tier": "hooks", "mend": "well", "ports": "a", "verdict": "carried" });
     let reply = json!({ "ports": [{ "labels": labels, "mend": "mend" }] });
     let expected = json!({ "interfaces": [{ "labels": labels, "fix": "mend" }] });
+    assert_eq!(renamed("pod list", reply.clone()), expected);
     assert_eq!(renamed("interfaces", reply), expected);
 }

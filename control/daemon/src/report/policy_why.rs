@@ -190,12 +190,18 @@ fn policy_peer(view: &PolicyView, end: &ConnectionEnd, on_host: Option<&ObjectNa
     }
 }
 
-/// Parses `PORT` or `PORT/PROTOCOL`, with TCP as the default. Returns `None` for `icmp`.
+/// Parses `PORT`, `PORT/PROTOCOL` or `PROTOCOL/PORT`, with TCP as the default. Returns `None` for
+/// `icmp`.
 fn parse_port(text: &str) -> anyhow::Result<Option<(Protocol, u16)>> {
     if text.eq_ignore_ascii_case("icmp") {
         return Ok(None);
     }
-    let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (port, protocol) = match text.split_once('/') {
+        Some((protocol, port)) if port.starts_with(|c: char| c.is_ascii_digit()) => {
+            (port, protocol)
+        }
+        parts => parts.unwrap_or((text, "tcp")),
+    };
     let protocol = match protocol.to_ascii_lowercase().as_str() {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
