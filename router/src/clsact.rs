@@ -7,29 +7,29 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use netlink_packet_core::{parse_string, parse_u32};
+use netlink_packet_route::RouteNetlinkMessage::{
+    self, DelQueueDiscipline, DelTrafficFilter, GetQueueDiscipline, GetTrafficFilter,
+    NewQueueDiscipline, NewTrafficFilter,
+};
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcHeader, TcMessage,
+    TcMessageBuffer, TcOption,
+};
 use nix::net::if_::if_nameindex;
 
-use crate::rtnetlink::{
-    ACKED, NEW, RawNetlinkRequest, attribute, nul_terminated, read_u32, rtnetlink,
-};
+use crate::netlink::{Netlink, attribute};
 
-/// Constants from `include/uapi/linux/pkt_sched.h` and `pkt_cls.h`.
-const CLSACT: u32 = 0xffff_fff1;
-const INGRESS: u32 = 0xffff_fff2;
-const EGRESS: u32 = 0xffff_fff3;
-const CLSACT_HANDLE: u32 = 0xffff_0000;
-const TCA_BPF_FD: u16 = 6;
+/// Constants from `include/uapi/linux/pkt_cls.h`.
 const TCA_BPF_NAME: u16 = 7;
-const TCA_BPF_FLAGS: u16 = 8;
 const TCA_BPF_ID: u16 = 11;
-const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 
 /// The priority of Viaduct's tc filters. They run after any filter whose priority the kernel
 /// assigned, because the kernel assigns priorities of at most 0xc000.
 const PRIORITY: u32 = 0xc001;
 /// `ETH_P_ALL`, in network byte order.
 const ALL_PROTOCOLS: u32 = 0x0003_u16.to_be() as u32;
-const TCMSG_LEN: usize = 20;
+const TCMSG_LEN: usize = size_of::<TcMessageBuffer>();
 
 /// The prefix of the names of Viaduct's tc filters. The prefix is followed by the name of the node
 /// that owns the filter.
@@ -50,10 +50,14 @@ pub(crate) enum TcDirection {
 impl TcDirection {
     const ALL: [Self; 2] = [Self::Ingress, Self::Egress];
 
-    const fn parent(self) -> u32 {
-        match self {
-            Self::Ingress => INGRESS,
-            Self::Egress => EGRESS,
+    const fn parent(self) -> TcHandle {
+        let minor = match self {
+            Self::Ingress => TcHandle::MIN_INGRESS,
+            Self::Egress => TcHandle::MIN_EGRESS,
+        };
+        TcHandle {
+            minor,
+            ..TcHandle::CLSACT
         }
     }
 }
@@ -65,7 +69,7 @@ pub(crate) struct TcFilter {
     pub(crate) side: TcDirection,
     /// The priority and protocol, encoded as in `tcm_info`.
     info: u32,
-    handle: u32,
+    handle: TcHandle,
     name: String,
     /// The ID of the filter's eBPF program.
     pub(crate) program: u32,
@@ -81,22 +85,25 @@ impl TcFilter {
 
     /// Replaces the filter's program atomically.
     pub(crate) fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
-        let header = tcmsg(self.ifindex, self.handle, self.side.parent(), self.info);
-        filter_message(ACKED, &header, &self.name, program).send(&mut rtnetlink()?)
+        Netlink::route()?.send(filter_message(self.header(), &self.name, program))
     }
 
     /// Removes the filter. Also removes the qdisc if Viaduct created it and no other filter
     /// remains.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        let header = tcmsg(self.ifindex, self.handle, self.side.parent(), self.info);
-        let mut socket = rtnetlink()?;
-        RawNetlinkRequest::new(libc::RTM_DELTFILTER, ACKED, &header)
-            .attribute(libc::TCA_KIND, &nul_terminated("bpf"))
-            .send(&mut socket)?;
+        let filter = message(self.header(), TcFilterBpf::KIND);
+        Netlink::route()?.send(DelTrafficFilter(filter))?;
         if self.name.ends_with(OWNS_QDISC_SUFFIX) {
             remove_unused_qdisc(self.ifindex)?;
         }
         Ok(())
+    }
+
+    fn header(&self) -> TcHeader {
+        TcHeader {
+            handle: self.handle,
+            ..filter_header(self.ifindex, self.side, self.info)
+        }
     }
 }
 
@@ -149,15 +156,14 @@ fn add_filter(
     name: &str,
     program: BorrowedFd<'_>,
 ) -> io::Result<()> {
-    let header = tcmsg(ifindex, 0, side.parent(), PRIORITY << 16 | ALL_PROTOCOLS);
-    filter_message(NEW, &header, name, program).send(&mut rtnetlink()?)
+    let header = filter_header(ifindex, side, PRIORITY << 16 | ALL_PROTOCOLS);
+    Netlink::route()?.create(filter_message(header, name, program))
 }
 
 /// Creates the clsact qdisc. Returns `false` if it already exists.
 fn ensure_qdisc(ifindex: u32) -> io::Result<bool> {
-    let make = RawNetlinkRequest::new(libc::RTM_NEWQDISC, NEW, &qdisc_header(ifindex))
-        .attribute(libc::TCA_KIND, &nul_terminated("clsact"));
-    match make.send(&mut rtnetlink()?) {
+    let qdisc = message(qdisc_header(ifindex), "clsact");
+    match Netlink::route()?.create(NewQueueDiscipline(qdisc)) {
         Err(e) if e.raw_os_error() == Some(libc::EEXIST) => Ok(false),
         done => done.map(|()| true),
     }
@@ -171,9 +177,8 @@ fn supports_direction(ifindex: u32, side: TcDirection) -> io::Result<bool> {
     if side == TcDirection::Ingress {
         return Ok(true);
     }
-    let request = RawNetlinkRequest::new(libc::RTM_GETQDISC, ACKED, &qdisc_header(ifindex))
-        .attribute(libc::TCA_KIND, &nul_terminated("clsact"));
-    let reply = request.send(&mut rtnetlink()?);
+    let qdisc = message(qdisc_header(ifindex), "clsact");
+    let reply = Netlink::route()?.send(GetQueueDiscipline(qdisc));
     Ok(!reply.is_err_and(|e| e.raw_os_error() == Some(libc::EINVAL)))
 }
 
@@ -195,7 +200,7 @@ pub(crate) fn describe_foreign(ifindex: u32, side: TcDirection) -> io::Result<Ve
                 .map(|it| String::from_utf8_lossy(it).into_owned())
         };
         let kind = attribute(attributes, libc::TCA_KIND).and_then(string)?;
-        let name = attribute(options, TCA_BPF_NAME).filter(|_| kind == "bpf");
+        let name = attribute(options, TCA_BPF_NAME).filter(|_| kind == TcFilterBpf::KIND);
         match name.and_then(string) {
             Some(name) if name.starts_with(NAME_PREFIX) => None,
             Some(name) => Some(format!("tc filter {name}")),
@@ -231,15 +236,15 @@ fn remove_unused_qdisc(ifindex: u32) -> io::Result<()> {
             return Ok(());
         }
     }
-    RawNetlinkRequest::new(libc::RTM_DELQDISC, ACKED, &qdisc_header(ifindex))
-        .send(&mut rtnetlink()?)
+    let qdisc = TcMessage::from_parts(qdisc_header(ifindex), Vec::new());
+    Netlink::route()?.send(DelQueueDiscipline(qdisc))
 }
 
 /// Dumps all tc filters in one direction of a device as raw netlink messages. Besides the filters,
 /// the result contains one message without an options attribute for each filter priority in use.
 fn dump_filters(ifindex: u32, side: TcDirection) -> io::Result<Vec<Vec<u8>>> {
-    let header = tcmsg(ifindex, 0, side.parent(), 0);
-    let mut all = RawNetlinkRequest::dump(libc::RTM_GETTFILTER, &header, &mut rtnetlink()?)?;
+    let request = TcMessage::from_parts(filter_header(ifindex, side, 0), Vec::new());
+    let mut all = Netlink::route()?.dump(GetTrafficFilter(request))?;
     if !all.is_empty() && !supports_direction(ifindex, side)? {
         all.clear();
     }
@@ -247,44 +252,52 @@ fn dump_filters(ifindex: u32, side: TcDirection) -> io::Result<Vec<Vec<u8>>> {
 }
 
 fn parse_filter(message: &[u8], side: TcDirection) -> Option<TcFilter> {
-    let (header, attributes) = message.split_first_chunk::<TCMSG_LEN>()?;
-    let word = |at: usize| header.get(at..).and_then(read_u32);
-    let options = attribute(attributes, libc::TCA_OPTIONS)?;
-    let name = attribute(options, TCA_BPF_NAME)?;
-    let name = str::from_utf8(name.strip_suffix(&[0])?).ok()?;
-    name.starts_with(NAME_PREFIX).then_some(())?;
-    Some(TcFilter {
-        ifindex: word(4)?,
+    let header = TcHeader::parse(message).ok()?;
+    let options = attribute(message.get(TCMSG_LEN..)?, libc::TCA_OPTIONS)?;
+    let name = parse_string(attribute(options, TCA_BPF_NAME)?).ok()?;
+    name.starts_with(NAME_PREFIX).then_some(TcFilter {
+        ifindex: header.index.cast_unsigned(),
         side,
-        handle: word(8)?,
-        info: word(16)?,
-        name: name.to_owned(),
-        program: attribute(options, TCA_BPF_ID).and_then(read_u32)?,
+        handle: header.handle,
+        info: header.info,
+        name,
+        program: parse_u32(attribute(options, TCA_BPF_ID)?).ok()?,
     })
 }
 
-fn filter_message(
-    flags: u16,
-    header: &[u8],
-    name: &str,
-    program: BorrowedFd<'_>,
-) -> RawNetlinkRequest {
-    RawNetlinkRequest::new(libc::RTM_NEWTFILTER, flags, header)
-        .attribute(libc::TCA_KIND, &nul_terminated("bpf"))
-        .nest(libc::TCA_OPTIONS, |options| {
-            options
-                .attribute(TCA_BPF_FD, &program.as_raw_fd().to_ne_bytes())
-                .attribute(TCA_BPF_NAME, &nul_terminated(name))
-                .attribute(TCA_BPF_FLAGS, &TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes())
-        })
+fn filter_message(header: TcHeader, name: &str, program: BorrowedFd<'_>) -> RouteNetlinkMessage {
+    let options = [
+        TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+        TcFilterBpfOption::ProgName(name.to_owned()),
+        TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+    ];
+    let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
+    let mut filter = message(header, TcFilterBpf::KIND);
+    filter.attributes.push(options);
+    NewTrafficFilter(filter)
 }
 
-fn qdisc_header(ifindex: u32) -> Vec<u8> {
-    tcmsg(ifindex, CLSACT_HANDLE, CLSACT, 0)
+fn message(header: TcHeader, kind: &str) -> TcMessage {
+    TcMessage::from_parts(header, vec![TcAttribute::Kind(kind.to_owned())])
 }
 
-/// Encodes a `struct tcmsg`.
-fn tcmsg(ifindex: u32, handle: u32, parent: u32, info: u32) -> Vec<u8> {
-    let words = [0, ifindex, handle, parent, info];
-    words.map(u32::to_ne_bytes).concat()
+fn filter_header(ifindex: u32, side: TcDirection, info: u32) -> TcHeader {
+    TcHeader {
+        index: ifindex.cast_signed(),
+        parent: side.parent(),
+        info,
+        ..TcHeader::default()
+    }
+}
+
+fn qdisc_header(ifindex: u32) -> TcHeader {
+    TcHeader {
+        index: ifindex.cast_signed(),
+        handle: TcHandle {
+            minor: 0,
+            ..TcHandle::CLSACT
+        },
+        parent: TcHandle::CLSACT,
+        ..TcHeader::default()
+    }
 }

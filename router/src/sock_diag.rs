@@ -4,11 +4,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 
-use socket2::{Domain, Socket, Type};
 use viaduct_ir::Protocol;
 
+use crate::netlink::{Netlink, RawMessage};
 use crate::netns::run_in_netns;
-use crate::rtnetlink::{ACKED, RawNetlinkRequest};
 
 /// Message types of `include/uapi/linux/sock_diag.h`.
 const BY_FAMILY: u16 = 20;
@@ -54,17 +53,13 @@ impl SocketInfo {
 
 /// The sockets of one protocol in one network namespace.
 pub(crate) struct SockDiag {
-    netlink: Socket,
+    netlink: Netlink,
     protocol: Protocol,
 }
 
 impl SockDiag {
     pub(crate) fn open(namespace: BorrowedFd<'_>, protocol: Protocol) -> io::Result<Self> {
-        // A socket stays in the namespace in which it was created.
-        let netlink = run_in_netns(namespace, || {
-            let diag = Some(libc::NETLINK_SOCK_DIAG.into());
-            Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, diag)
-        })?;
+        let netlink = run_in_netns(namespace, || Netlink::open(libc::NETLINK_SOCK_DIAG))?;
         Ok(Self { netlink, protocol })
     }
 
@@ -73,8 +68,8 @@ impl SockDiag {
         let mut sockets = Vec::new();
         for family in [libc::AF_INET, libc::AF_INET6] {
             let family = u8::try_from(family).unwrap_or_default();
-            let request = self.request(family, states, &[0; SOCKID_LEN]);
-            let all = RawNetlinkRequest::dump(BY_FAMILY, &request, &mut self.netlink)?;
+            let request = self.request(BY_FAMILY, family, states, &[0; SOCKID_LEN]);
+            let all = self.netlink.dump(request)?;
             sockets.extend(all.iter().filter_map(|it| SocketInfo::parse(it)));
         }
         Ok(sockets)
@@ -82,16 +77,17 @@ impl SockDiag {
 
     /// Closes a connected socket. Returns `false` if it was already gone.
     pub(crate) fn destroy(&mut self, socket: &SocketInfo) -> io::Result<bool> {
-        let request = self.request(socket.family, ESTABLISHED, &socket.id);
-        match RawNetlinkRequest::new(DESTROY, ACKED, &request).send(&mut self.netlink) {
+        let request = self.request(DESTROY, socket.family, ESTABLISHED, &socket.id);
+        match self.netlink.send(request) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(false),
             done => done.map(|()| true),
         }
     }
 
     /// Encodes a `struct inet_diag_req_v2` (`include/uapi/linux/inet_diag.h`).
-    fn request(&self, family: u8, states: u32, id: &[u8]) -> Vec<u8> {
+    fn request(&self, kind: u16, family: u8, states: u32, id: &[u8]) -> RawMessage {
         let header = [family, self.protocol.number(), 0, 0];
-        [&header, &states.to_ne_bytes(), id].concat()
+        let payload = [&header, &states.to_ne_bytes(), id].concat();
+        RawMessage { kind, payload }
     }
 }

@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io;
 
 use crate::error::{RouterError, describe_os_error};
-use crate::rtnetlink::{ACKED, rtnetlink};
+use crate::netlink::link;
 use crate::tun::{open_queue, set_offloads};
-use crate::upcall::{bring_up, message};
+use crate::upcall::bring_up;
 
 /// The size of `struct virtio_net_hdr_v1`.
 const PLAIN_HEADER_LEN: u8 = 12;
@@ -54,9 +54,7 @@ impl Tap {
             set_offloads(&file, PLAIN_HEADER_LEN, PLAIN_OFFLOADS)?;
         }
         let index = nix::net::if_::if_nametoindex(name)?;
-        message(libc::RTM_SETLINK, ACKED, index, 0)
-            .attribute(libc::IFLA_TXQLEN, &QUEUE_LEN.to_ne_bytes())
-            .send(&mut rtnetlink()?)?;
+        link::set_tx_queue_len(index, QUEUE_LEN)?;
         bring_up(index)?;
         Ok(Self {
             file,

@@ -2,26 +2,26 @@
 //! `include/uapi/linux/wireguard.h`).
 
 use std::collections::BTreeMap;
+use std::ffi::CStr;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
+use netlink_packet_core::DefaultNla;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
 
-use crate::genetlink::{GENERIC_HEADER_LEN, family_id, generic_netlink};
-use crate::rtnetlink::{
-    ACKED, NEW, RawNetlinkRequest, attribute, attributes, nul_terminated, rtnetlink,
-};
-use crate::upcall::{bring_up, message};
+use crate::netlink::generic::{self, family_id, nested, nla};
+use crate::netlink::{attribute, attributes, link};
+use crate::upcall::bring_up;
 
 const NAME: &str = "viaduct-wg";
-const KIND: &str = "wireguard";
+const FAMILY: &CStr = c"wireguard";
 
-const GET_DEVICE: [u8; GENERIC_HEADER_LEN] = [0, 1, 0, 0];
-const SET_DEVICE: [u8; GENERIC_HEADER_LEN] = [1, 1, 0, 0];
-const NESTED: u16 = 1 << 15;
+const GET_DEVICE: u8 = 0;
+const SET_DEVICE: u8 = 1;
 
 const DEVICE_IFINDEX: u16 = 1;
 const DEVICE_PRIVATE_KEY: u16 = 3;
@@ -68,7 +68,7 @@ pub struct KernelWireguard {
 impl KernelWireguard {
     /// Returns whether the kernel has WireGuard. The kernel loads its module if necessary.
     pub fn is_supported() -> bool {
-        family_id(KIND).is_ok()
+        family_id(FAMILY).is_ok()
     }
 
     /// Returns whether the device exists.
@@ -81,21 +81,16 @@ impl KernelWireguard {
     /// # Errors
     /// Fails if the kernel has no WireGuard, or if the UDP port is in use.
     pub fn open(private_key: &[u8; 32], port: u16) -> io::Result<Self> {
-        let family = family_id(KIND)?;
-        let create = message(libc::RTM_NEWLINK, NEW, 0, 0)
-            .attribute(libc::IFLA_IFNAME, &nul_terminated(NAME))
-            .nest(libc::IFLA_LINKINFO, |info| {
-                info.attribute(libc::IFLA_INFO_KIND, &nul_terminated(KIND))
-            });
-        match create.send(&mut rtnetlink()?) {
+        let family = family_id(FAMILY)?;
+        let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]);
+        match link::create(vec![LinkAttribute::IfName(NAME.to_owned()), kind]) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
         let index = if_nametoindex(NAME)?;
         let device = Self { index, family };
         device.set_private_key(private_key)?;
-        let listen = (device.request()).attribute(DEVICE_LISTEN_PORT, &port.to_ne_bytes());
-        listen.send(&mut generic_netlink()?)?;
+        device.set(nla(DEVICE_LISTEN_PORT, &port.to_ne_bytes()))?;
         bring_up(index)?;
         Ok(device)
     }
@@ -106,7 +101,7 @@ impl KernelWireguard {
     /// Returns the netlink error.
     pub fn remove() -> io::Result<()> {
         match if_nametoindex(NAME) {
-            Ok(index) => message(libc::RTM_DELLINK, ACKED, index, 0).send(&mut rtnetlink()?),
+            Ok(index) => link::delete(index),
             Err(_) => Ok(()),
         }
     }
@@ -126,9 +121,7 @@ impl KernelWireguard {
     /// # Errors
     /// Returns the netlink error.
     pub fn set_mtu(self, mtu: u32) -> io::Result<()> {
-        let request = message(libc::RTM_SETLINK, ACKED, self.index, libc::IFF_UP as u32);
-        let request = request.attribute(libc::IFLA_MTU, &mtu.to_ne_bytes());
-        request.send(&mut rtnetlink()?)
+        link::set_up(self.index, vec![LinkAttribute::Mtu(mtu)])
     }
 
     /// Sets the private key. A new key ends all sessions.
@@ -136,8 +129,7 @@ impl KernelWireguard {
     /// # Errors
     /// Returns the netlink error.
     pub fn set_private_key(self, key: &[u8; 32]) -> io::Result<()> {
-        let request = self.request().attribute(DEVICE_PRIVATE_KEY, key);
-        request.send(&mut generic_netlink()?)
+        self.set(nla(DEVICE_PRIVATE_KEY, key))
     }
 
     /// Adds a peer, or updates it without ending its session.
@@ -152,13 +144,13 @@ impl KernelWireguard {
     ) -> io::Result<()> {
         for (number, chunk) in allowed.chunks(ALLOWED_PER_REQUEST).enumerate() {
             let flags = if number == 0 { REPLACE_ALLOWED_IPS } else { 0 };
-            self.change_peer(key, |peer| {
-                peer.attribute(PEER_FLAGS, &flags.to_ne_bytes())
-                    .attribute(PEER_ENDPOINT, &socket_address(endpoint))
-                    .nest(PEER_ALLOWED_IPS | NESTED, |list| {
-                        chunk.iter().fold(list, allowed_ip)
-                    })
-            })?;
+            let prefixes: Vec<_> = chunk.iter().map(allowed_ip).collect();
+            let changes = vec![
+                nla(PEER_FLAGS, &flags.to_ne_bytes()),
+                nla(PEER_ENDPOINT, &socket_address(endpoint)),
+                nested(PEER_ALLOWED_IPS, &prefixes),
+            ];
+            self.change_peer(key, changes)?;
         }
         Ok(())
     }
@@ -168,9 +160,7 @@ impl KernelWireguard {
     /// # Errors
     /// Returns the netlink error.
     pub fn remove_peer(self, key: &[u8; 32]) -> io::Result<()> {
-        self.change_peer(key, |it| {
-            it.attribute(PEER_FLAGS, &REMOVE_PEER.to_ne_bytes())
-        })
+        self.change_peer(key, vec![nla(PEER_FLAGS, &REMOVE_PEER.to_ne_bytes())])
     }
 
     /// Starts a handshake with a peer, unless there is a session. The kernel sends a keepalive when
@@ -180,9 +170,7 @@ impl KernelWireguard {
     /// Returns the netlink error.
     pub fn start_handshake(self, key: &[u8; 32]) -> io::Result<()> {
         [u16::MAX, 0].into_iter().try_for_each(|seconds| {
-            self.change_peer(key, |it| {
-                it.attribute(PEER_KEEPALIVE, &seconds.to_ne_bytes())
-            })
+            self.change_peer(key, vec![nla(PEER_KEEPALIVE, &seconds.to_ne_bytes())])
         })
     }
 
@@ -191,18 +179,10 @@ impl KernelWireguard {
     /// # Errors
     /// Returns the netlink error.
     pub fn peers(self) -> io::Result<BTreeMap<[u8; 32], KernelPeer>> {
-        // A dump request has only a header, so the attribute is encoded as part of it.
-        let (length, index) = (8_u16.to_ne_bytes(), self.index.to_ne_bytes());
-        let header = [
-            &GET_DEVICE[..],
-            &length,
-            &DEVICE_IFINDEX.to_ne_bytes(),
-            &index,
-        ]
-        .concat();
-        let replies = RawNetlinkRequest::dump(self.family, &header, &mut generic_netlink()?)?;
+        let request = generic::request(self.family, GET_DEVICE, &[self.selector()]);
+        let replies = generic::socket()?.dump(request)?;
         let lists = replies.iter();
-        let lists = lists.filter_map(|it| attribute(it.get(GENERIC_HEADER_LEN..)?, DEVICE_PEERS));
+        let lists = lists.filter_map(|it| attribute(it.get(generic::HEADER_LEN..)?, DEVICE_PEERS));
         // A peer with many allowed IPs continues in the next reply, without its counters.
         let peers = lists.flat_map(attributes).filter_map(|(_, peer)| {
             let number = |kind| Some(u64::from_ne_bytes(*attribute(peer, kind)?.first_chunk()?));
@@ -217,20 +197,18 @@ impl KernelWireguard {
         Ok(peers.collect())
     }
 
-    fn request(self) -> RawNetlinkRequest {
-        let request = RawNetlinkRequest::new(self.family, ACKED, &SET_DEVICE);
-        request.attribute(DEVICE_IFINDEX, &self.index.to_ne_bytes())
+    fn selector(self) -> DefaultNla {
+        nla(DEVICE_IFINDEX, &self.index.to_ne_bytes())
     }
 
-    fn change_peer(
-        self,
-        key: &[u8; 32],
-        change: impl FnOnce(RawNetlinkRequest) -> RawNetlinkRequest,
-    ) -> io::Result<()> {
-        let request = self.request().nest(DEVICE_PEERS | NESTED, |peers| {
-            peers.nest(NESTED, |peer| change(peer.attribute(PEER_PUBLIC_KEY, key)))
-        });
-        request.send(&mut generic_netlink()?)
+    fn set(self, change: DefaultNla) -> io::Result<()> {
+        let request = generic::request(self.family, SET_DEVICE, &[self.selector(), change]);
+        generic::socket()?.send(request)
+    }
+
+    fn change_peer(self, key: &[u8; 32], mut changes: Vec<DefaultNla>) -> io::Result<()> {
+        changes.insert(0, nla(PEER_PUBLIC_KEY, key));
+        self.set(nested(DEVICE_PEERS, &[nested(0, &changes)]))
     }
 }
 
@@ -251,12 +229,12 @@ fn socket_address(endpoint: SocketAddr) -> Vec<u8> {
     }
 }
 
-fn allowed_ip(list: RawNetlinkRequest, prefix: &IpNet) -> RawNetlinkRequest {
+fn allowed_ip(prefix: &IpNet) -> DefaultNla {
     let (family, octets) = family_and_octets(prefix.addr());
-    list.nest(NESTED, |entry| {
-        entry
-            .attribute(ALLOWED_FAMILY, &family)
-            .attribute(ALLOWED_ADDRESS, &octets)
-            .attribute(ALLOWED_LENGTH, &[prefix.prefix_len()])
-    })
+    let entry = [
+        nla(ALLOWED_FAMILY, &family),
+        nla(ALLOWED_ADDRESS, &octets),
+        nla(ALLOWED_LENGTH, &[prefix.prefix_len()]),
+    ];
+    nested(0, &entry)
 }

@@ -17,10 +17,10 @@ use rustix::fs::{Mode, OFlags, openat};
 use super::port::{MemifPort, PortState};
 use crate::bpf::load_memif_steering;
 use crate::clsact::{self, TcDirection, TcFilter};
-use crate::rtnetlink::{ACKED, rtnetlink};
+use crate::netlink::link;
 use crate::sys;
 use crate::tun::open_queue;
-use crate::upcall::{bring_up, message};
+use crate::upcall::bring_up;
 
 const TAP_NAME: &str = "viaduct-memif";
 const FILTER_OWNER: &str = "memif";
@@ -104,9 +104,7 @@ impl OrdinaryPath {
         let program = load_memif_steering(tap, interface, port.is_underlay(), &port.port_bits);
         let program = program.map_err(io::Error::other)?;
         clsact::attach_to_owned_device(tap, program.as_fd())?;
-        message(libc::RTM_SETLINK, ACKED, tap, 0)
-            .attribute(libc::IFLA_TXQLEN, &QUEUE_LEN.to_ne_bytes())
-            .send(&mut rtnetlink()?)?;
+        link::set_tx_queue_len(tap, QUEUE_LEN)?;
         bring_up(tap)?;
         let attach = || {
             clsact::attach(

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use netlink_packet_route::link::InfoVxlan;
 use viaduct_fib::PortId;
 
 use super::Router;
 use crate::bpf::{NativeChange, NativePath, NativeRouting, NativeState, ProbeLink};
 use crate::error::RouterError;
-use crate::rtnetlink::attribute;
-use crate::upcall::link_attributes;
-
-/// `IFLA_VXLAN_UDP_ZERO_CSUM6_RX` in `include/uapi/linux/if_link.h`.
-const ZERO_CSUM6_RX: u16 = 20;
+use crate::netlink::{attribute, link, parse_each};
 
 impl Router {
     /// Probes the direct paths to other nodes, and should be called once a second. Returns the
@@ -59,8 +56,8 @@ impl Router {
 }
 
 fn accepts_zero_checksum(ifindex: u32) -> Option<bool> {
-    let link = link_attributes(ifindex).ok()?;
-    let info = attribute(&link, libc::IFLA_LINKINFO)?;
+    let attributes = link::get(ifindex).ok()?;
+    let info = attribute(&attributes, libc::IFLA_LINKINFO)?;
     let vxlan = attribute(info, libc::IFLA_INFO_DATA)?;
-    Some(attribute(vxlan, ZERO_CSUM6_RX)? == [1])
+    Some(parse_each(vxlan).any(|it| matches!(it, InfoVxlan::UDPZeroCsumRX(true))))
 }

@@ -153,11 +153,11 @@ fn create_all(
             describe_os_error(&e, 0),
         )
     };
-    let mut ends = UpcallNamespace::enter().map_err(failed)?;
+    let ends = UpcallNamespace::enter().map_err(failed)?;
     let mut inner = Vec::new();
     for (index, umem) in umems.iter().enumerate() {
         let name = format!("trunk{index}");
-        let pair = create_pair(&mut ends, &name).map_err(failed)?;
+        let pair = create_pair(&ends, &name).map_err(failed)?;
         let sizes = RingSizes {
             fill_and_completion: MAX_DEPTH,
             receive: MAX_DEPTH,

@@ -10,8 +10,7 @@ use super::attached::AttachedInterface;
 use super::xsk_binding::{SocketMode, has_jumbo_mtu};
 use crate::error::RouterError;
 use crate::frame::SINGLE_BUFFER_MTU;
-use crate::genetlink;
-use crate::rtnetlink::{GET, RawNetlinkRequest};
+use crate::netlink::generic;
 use crate::sys::{self};
 use crate::worker::PortQueues;
 use crate::xsk::FillDepth;
@@ -20,7 +19,7 @@ use crate::xsk::FillDepth;
 const MIN_QUEUE_FRAMES: u32 = 256;
 
 // From Linux `include/uapi/linux/netdev.h`.
-const NETDEV_CMD_DEV_GET: [u8; 4] = [1, 1, 0, 0];
+const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
 const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 8;
@@ -36,9 +35,10 @@ pub fn may_support_zero_copy(interface: &str) -> bool {
 
 fn xdp_features(interface: &str) -> io::Result<u64> {
     let ifindex = nix::net::if_::if_nametoindex(interface)?;
-    let request = RawNetlinkRequest::new(genetlink::family_id("netdev")?, GET, &NETDEV_CMD_DEV_GET);
-    let request = request.attribute(NETDEV_A_DEV_IFINDEX, &ifindex.to_ne_bytes());
-    genetlink::query(request, NETDEV_A_DEV_XDP_FEATURES).map(u64::from_ne_bytes)
+    let family = generic::family_id(c"netdev")?;
+    let device = generic::nla(NETDEV_A_DEV_IFINDEX, &ifindex.to_ne_bytes());
+    let request = generic::request(family, NETDEV_CMD_DEV_GET, &[device]);
+    generic::query(request, NETDEV_A_DEV_XDP_FEATURES).map(u64::from_ne_bytes)
 }
 
 impl WorkerPool {

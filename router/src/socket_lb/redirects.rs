@@ -5,16 +5,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use netlink_packet_netfilter::nftables::{NfTablesMessage, RuleMessage};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use nix::sched::{CloneFlags, setns};
-use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::netlink::{NETFILTER_HEADER_LEN, Netlink, attribute, attributes};
 use crate::netns::on_temporary_thread;
-use crate::rtnetlink::{RawNetlinkRequest, attribute, attributes};
 
-/// `NFT_MSG_GETRULE` in `NFNL_SUBSYS_NFTABLES`.
-const GET_RULES: u16 = 0x0a07;
-/// A `struct nfgenmsg` that selects all address families.
-const ALL_FAMILIES: [u8; 4] = [0; 4];
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const NFTA_EXPR_NAME: u16 = 1;
 const NFTA_EXPR_DATA: u16 = 2;
@@ -58,10 +55,11 @@ fn enter_and_scan(namespace: &Path) -> io::Result<bool> {
         return Ok(true);
     }
     // The socket is not kept for notifications, because it would keep the namespace alive.
-    let protocol = Protocol::from(libc::NETLINK_NETFILTER);
-    let mut netlink = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol))?;
+    let netlink = Netlink::open(libc::NETLINK_NETFILTER)?;
+    let all_families = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
+    let all_rules = NfTablesMessage::GetRule(RuleMessage { attributes: vec![] });
     let mut rules = 0;
-    RawNetlinkRequest::dump_any(GET_RULES, &ALL_FAMILIES, &mut netlink, |rule| {
+    netlink.dump_any(NetfilterMessage::new(all_families, all_rules), |rule| {
         rules += 1;
         rules > MAX_RULES || is_redirect_rule(rule)
     })
@@ -74,7 +72,7 @@ fn lists_nat_table(path: &str) -> bool {
 }
 
 fn is_redirect_rule(message: &[u8]) -> bool {
-    let rule = message.get(ALL_FAMILIES.len()..).unwrap_or_default();
+    let rule = message.get(NETFILTER_HEADER_LEN..).unwrap_or_default();
     let expressions = attribute(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
     attributes(expressions).any(|(_, expression)| is_redirect(expression))
 }

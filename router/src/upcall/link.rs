@@ -1,22 +1,16 @@
-//! Creates the upcall veth pairs with rtnetlink (Linux `include/uapi/linux/rtnetlink.h`,
-//! `if_link.h`, `veth.h`).
+//! Creates the upcall veth pairs, and the workers' network namespace.
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd};
 
+use netlink_packet_core::parse_u32;
+use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkInfo};
 use nix::sched::{CloneFlags, setns, unshare};
-use socket2::Socket;
 
 use crate::frame::{FRAME_SIZE, JUMBO_BUFFER_SIZE};
-use crate::rtnetlink::{
-    ACKED, GET, NEW, RawNetlinkRequest, attribute, nul_terminated, read_u32, rtnetlink,
-};
+use crate::netlink::{attribute, link};
 use crate::xsk::{PACKET_OFFSET, has_multi_buffer};
-
-const IFINFO_LEN: usize = 16;
-const VETH_INFO_PEER: u16 = 1;
-const UP: u32 = libc::IFF_UP as u32;
 
 /// Returns the MTU of the upcall veth. It admits anything that a worker can send, because the kernel
 /// would drop a larger packet uncounted. The tc programs limit the size of packets to the worker.
@@ -57,8 +51,7 @@ impl UpcallHostEnd {
 impl Drop for UpcallHostEnd {
     fn drop(&mut self) {
         // If this fails, the pair still disappears when the process exits.
-        let remove = message(libc::RTM_DELLINK, ACKED, self.0, 0);
-        let _ = rtnetlink().and_then(|mut socket| remove.send(&mut socket));
+        let _ = link::delete(self.0);
     }
 }
 
@@ -66,22 +59,17 @@ impl Drop for UpcallHostEnd {
 /// holds a handle for returning to the host's network namespace.
 pub(crate) struct UpcallNamespace {
     host_netns: File,
-    netlink: Socket,
 }
 
 impl UpcallNamespace {
     /// Moves this thread into a new network namespace.
     ///
     /// # Errors
-    /// Fails if the namespace or its netlink socket cannot be created.
+    /// Fails if the namespace cannot be created.
     pub(crate) fn enter() -> io::Result<Self> {
         let host_netns = File::open("/proc/thread-self/ns/net")?;
         unshare(CloneFlags::CLONE_NEWNET)?;
-        let netlink = rtnetlink()?;
-        Ok(Self {
-            host_netns,
-            netlink,
-        })
+        Ok(Self { host_netns })
     }
 
     /// Moves this thread back to its original network namespace.
@@ -98,34 +86,28 @@ impl UpcallNamespace {
 ///
 /// # Errors
 /// Returns the netlink error.
-pub(crate) fn create_pair(namespace: &mut UpcallNamespace, name: &str) -> io::Result<UpcallPair> {
-    let make = message(libc::RTM_NEWLINK, NEW, 0, 0)
-        .attribute(libc::IFLA_IFNAME, &nul_terminated(name))
-        .attribute(libc::IFLA_MTU, &mtu().to_ne_bytes())
-        .nest(libc::IFLA_LINKINFO, |info| {
-            info.attribute(libc::IFLA_INFO_KIND, &nul_terminated("veth"))
-                .nest(libc::IFLA_INFO_DATA, |data| {
-                    data.nest(VETH_INFO_PEER, |peer| {
-                        host_end_attributes(peer, namespace.host_netns.as_fd())
-                    })
-                })
-        });
-    make.send(&mut namespace.netlink)?;
+pub(crate) fn create_pair(namespace: &UpcallNamespace, name: &str) -> io::Result<UpcallPair> {
+    let host_end = vec![
+        // The kernel completes the name.
+        LinkAttribute::IfName("viaduct-t%d".to_owned()),
+        LinkAttribute::Mtu(mtu()),
+        LinkAttribute::NetNsFd(namespace.host_netns.as_raw_fd()),
+    ];
+    let peer = InfoData::Veth(InfoVeth::Peer(link::message(0, host_end)));
+    link::create(vec![
+        LinkAttribute::IfName(name.to_owned()),
+        LinkAttribute::Mtu(mtu()),
+        LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(peer)]),
+    ])?;
     let inner = nix::net::if_::if_nametoindex(name)?;
-    message(libc::RTM_SETLINK, ACKED, inner, UP).send(&mut namespace.netlink)?;
-    let outer = attribute(&link_attributes(inner)?, libc::IFLA_LINK)
-        .and_then(read_u32)
+    link::set_up(inner, Vec::new())?;
+    let outer = attribute(&link::get(inner)?, libc::IFLA_LINK)
+        .and_then(|it| parse_u32(it).ok())
         .ok_or_else(|| io::Error::other("the kernel does not report the veth's peer"))?;
     Ok(UpcallPair {
         host_end: UpcallHostEnd(outer),
         worker_ifindex: inner,
     })
-}
-
-/// Returns the `IFLA_*` attributes of an interface in this thread's network namespace.
-pub(crate) fn link_attributes(index: u32) -> io::Result<Vec<u8>> {
-    let reply = message(libc::RTM_GETLINK, GET, index, 0).query(&mut rtnetlink()?)?;
-    Ok(reply.get(IFINFO_LEN..).unwrap_or_default().to_vec())
 }
 
 /// Brings up an interface in this thread's network namespace, and returns the interface's name.
@@ -138,25 +120,6 @@ pub(crate) fn bring_up(index: u32) -> io::Result<String> {
     let name = name.to_string_lossy().into_owned();
     // The sysctl is missing if the kernel has no IPv6.
     let _ = viaduct_mounts::sysctl::write(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
-    message(libc::RTM_SETLINK, ACKED, index, UP).send(&mut rtnetlink()?)?;
+    link::set_up(index, Vec::new())?;
     Ok(name)
-}
-
-/// Builds an rtnetlink link message.
-pub(crate) fn message(kind: u16, flags: u16, index: u32, link_flags: u32) -> RawNetlinkRequest {
-    RawNetlinkRequest::new(kind, flags, &ifinfo(index, link_flags))
-}
-
-/// Encodes a `struct ifinfomsg` that sets `flags` and leaves all other flags unchanged.
-fn ifinfo(index: u32, flags: u32) -> Vec<u8> {
-    [0, index, flags, flags].map(u32::to_ne_bytes).concat()
-}
-
-/// Appends the netlink attributes for the host end of a veth pair to a request. The attributes are
-/// the network namespace, the MTU, and a name template that the kernel completes.
-fn host_end_attributes(peer: RawNetlinkRequest, host_netns: BorrowedFd<'_>) -> RawNetlinkRequest {
-    peer.bytes(&ifinfo(0, 0))
-        .attribute(libc::IFLA_IFNAME, &nul_terminated("viaduct-t%d"))
-        .attribute(libc::IFLA_MTU, &mtu().to_ne_bytes())
-        .attribute(libc::IFLA_NET_NS_FD, &host_netns.as_raw_fd().to_ne_bytes())
 }

@@ -16,7 +16,6 @@ mod link;
 mod mac;
 
 pub(crate) use self::link::{
-    UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, link_attributes,
-    max_frame_len, message,
+    UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, max_frame_len,
 };
 pub(crate) use self::mac::{AWAITED_FLAG, FOLLOWER_FLAG, decode_source_port, encode_target_port};

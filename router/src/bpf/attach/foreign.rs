@@ -3,16 +3,12 @@
 use std::collections::BTreeSet;
 
 use aya::programs::{SchedClassifier, TcAttachType};
+use netlink_packet_route::link::LinkXdp;
 
 use crate::bpf::BpfDatapath;
 use crate::clsact::{self, TcDirection};
+use crate::netlink::{attribute, link, parse_each};
 use crate::pins::attached_program_ids;
-use crate::rtnetlink::{attribute, read_u32};
-use crate::upcall::link_attributes;
-
-/// Constants from `include/uapi/linux/if_link.h`.
-const IFLA_XDP: u16 = 43;
-const IFLA_XDP_PROG_ID: u16 = 4;
 
 impl BpfDatapath {
     /// Returns a short description of each ingress program and filter that other software has
@@ -39,7 +35,9 @@ impl BpfDatapath {
 
 /// Returns the ID of the XDP program attached to a device.
 fn xdp_program_id(ifindex: u32) -> Option<u32> {
-    let link = link_attributes(ifindex).ok()?;
-    let xdp = attribute(&link, IFLA_XDP)?;
-    attribute(xdp, IFLA_XDP_PROG_ID).and_then(read_u32)
+    let attributes = link::get(ifindex).ok()?;
+    parse_each(attribute(&attributes, libc::IFLA_XDP)?).find_map(|it| match it {
+        LinkXdp::ProgId(id) => Some(id),
+        _ => None,
+    })
 }

@@ -1,24 +1,18 @@
 //! Reads and writes single conntrack entries (`linux/netfilter/nfnetlink_conntrack.h`).
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 
-use socket2::{Domain, Socket, Type};
+use netlink_packet_netfilter::conntrack::ConntrackAttribute::{
+    CtaMark, CtaProtoInfo, CtaStatus, CtaTimeout, CtaTupleOrig, CtaTupleReply,
+};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Status, Tuple,
+};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 
 use crate::bpf::flow_entry::FlowTuple;
-use crate::rtnetlink::{ACKED, GET, NEW, RawNetlinkRequest, attribute};
+use crate::netlink::{NETFILTER_HEADER_LEN, Netlink, parse_each};
 
-const CT_NEW: u16 = 1 << 8;
-const CT_GET: u16 = CT_NEW | 1;
-const CT_DELETE: u16 = CT_NEW | 2;
-const CTA_TUPLE_ORIG: u16 = 1;
-const CTA_TUPLE_REPLY: u16 = 2;
-const CTA_STATUS: u16 = 3;
-const CTA_PROTOINFO: u16 = 4;
-const CTA_TIMEOUT: u16 = 7;
-const CTA_MARK: u16 = 8;
-const SEEN_REPLY_AND_CONFIRMED: u32 = 2 | 8;
-const DST_NAT: u32 = 1 << 5;
 const TCP_ESTABLISHED: u8 = 3;
 
 /// An entry without DNAT.
@@ -29,66 +23,92 @@ pub(super) struct Tracked {
     pub(super) is_reversed: bool,
 }
 
-pub(super) struct Conntrack(Socket);
+pub(super) struct Conntrack(Netlink);
 
 impl Conntrack {
     pub(super) fn open() -> io::Result<Self> {
-        let netfilter = Some(libc::NETLINK_NETFILTER.into());
-        Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, netfilter).map(Self)
+        Netlink::open(libc::NETLINK_NETFILTER).map(Self)
     }
 
     /// Returns the entry that has `flow` in either direction, unless it has DNAT.
     pub(super) fn get(&mut self, flow: &FlowTuple) -> Option<Tracked> {
-        let reply = request(CT_GET, GET, flow).query(&mut self.0).ok()?;
-        let field = |kind| attribute(reply.get(4..)?, kind);
-        let word = |kind| Some(u32::from_be_bytes(*field(kind)?.first_chunk()?));
-        let port = |tuple, kind| {
-            let port = attribute(attribute(field(tuple)?, 2)?, kind)?;
-            Some(u16::from_be_bytes(*port.first_chunk()?))
-        };
-        (word(CTA_STATUS)? & DST_NAT == 0).then_some(Tracked {
-            source_ports: [port(CTA_TUPLE_ORIG, 2)?, port(CTA_TUPLE_REPLY, 3)?],
-            is_reversed: word(CTA_MARK).is_some_and(|it| it >> 31 == 1),
+        let get = ConntrackMessage::Get(vec![CtaTupleOrig(tuple(flow))]);
+        let reply = self.0.get(request(flow, get)).ok()?;
+        let (mut before_snat, mut after_snat, mut is_reversed) = (None, None, false);
+        for attribute in parse_each(reply.get(NETFILTER_HEADER_LEN..)?) {
+            match attribute {
+                CtaStatus(status) if status.contains(Status::DstNat) => return None,
+                CtaTupleOrig(it) => before_snat = ports(&it).0,
+                CtaTupleReply(it) => after_snat = ports(&it).1,
+                CtaMark(mark) => is_reversed = mark >> 31 == 1,
+                _ => {}
+            }
+        }
+        Some(Tracked {
+            source_ports: [before_snat?, after_snat?],
+            is_reversed,
         })
     }
 
     /// Deletes an entry, if there is one.
     pub(super) fn delete(&mut self, flow: &FlowTuple) {
-        let _ = request(CT_DELETE, ACKED, flow).send(&mut self.0);
+        let delete = ConntrackMessage::Delete(vec![CtaTupleOrig(tuple(flow))]);
+        let _ = self.0.send(request(flow, delete));
     }
 
     /// Creates an established entry, unless a DNATed flow has its reply tuple.
     pub(super) fn insert(&mut self, flow: &FlowTuple, seconds: u32) -> io::Result<()> {
-        let state = |it: RawNetlinkRequest| it.attribute(1, &[TCP_ESTABLISHED]);
-        let created = request(CT_NEW, NEW, flow)
-            .nest(CTA_TUPLE_REPLY, |it| encode_tuple(it, &flow.reversed()))
-            .attribute(CTA_STATUS, &SEEN_REPLY_AND_CONFIRMED.to_be_bytes())
-            .attribute(CTA_TIMEOUT, &seconds.to_be_bytes())
-            .nest(CTA_PROTOINFO, |it| it.nest(1, state))
-            .send(&mut self.0);
-        match created {
+        let state = ProtoInfo::TCP(vec![ProtoInfoTCP::State(TCP_ESTABLISHED)]);
+        let entry = ConntrackMessage::New(vec![
+            CtaTupleOrig(tuple(flow)),
+            CtaTupleReply(tuple(&flow.reversed())),
+            CtaStatus(Status::SeenReply | Status::Confirmed),
+            CtaTimeout(seconds),
+            CtaProtoInfo(vec![state]),
+        ]);
+        match self.0.create(request(flow, entry)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             created => created,
         }
     }
 }
 
-fn request(kind: u16, flags: u16, flow: &FlowTuple) -> RawNetlinkRequest {
-    let family = if flow.ends().0.is_ipv4() { 2 } else { 10 };
-    RawNetlinkRequest::new(kind, flags, &[family, 0, 0, 0])
-        .nest(CTA_TUPLE_ORIG, |it| encode_tuple(it, flow))
+fn request(flow: &FlowTuple, message: ConntrackMessage) -> NetfilterMessage {
+    let family = if flow.ends().0.is_ipv4() {
+        NetfilterProtoFamily::IPv4
+    } else {
+        NetfilterProtoFamily::IPv6
+    };
+    NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message)
 }
 
-fn encode_tuple(request: RawNetlinkRequest, tuple: &FlowTuple) -> RawNetlinkRequest {
-    let (from, to) = tuple.ends();
-    let address = |request: RawNetlinkRequest, kind, end: SocketAddr| match end.ip() {
-        IpAddr::V4(ip) => request.attribute(kind, &ip.octets()),
-        IpAddr::V6(ip) => request.attribute(kind + 2, &ip.octets()),
-    };
-    let request = request.nest(1, |it| address(address(it, 1, from), 2, to));
-    request.nest(2, |it| {
-        it.attribute(1, &[tuple.protocol])
-            .attribute(2, &from.port().to_be_bytes())
-            .attribute(3, &to.port().to_be_bytes())
-    })
+fn tuple(flow: &FlowTuple) -> Vec<Tuple> {
+    let (from, to) = flow.ends();
+    vec![
+        Tuple::Ip(vec![
+            IPTuple::SourceAddress(from.ip()),
+            IPTuple::DestinationAddress(to.ip()),
+        ]),
+        Tuple::Proto(vec![
+            ProtoTuple::Protocol(flow.protocol.into()),
+            ProtoTuple::SourcePort(from.port()),
+            ProtoTuple::DestinationPort(to.port()),
+        ]),
+    ]
+}
+
+/// Returns a tuple's source port and destination port.
+fn ports(tuple: &[Tuple]) -> (Option<u16>, Option<u16>) {
+    let (mut source, mut destination) = (None, None);
+    for part in tuple {
+        let Tuple::Proto(fields) = part else { continue };
+        for field in fields {
+            match *field {
+                ProtoTuple::SourcePort(port) => source = Some(port),
+                ProtoTuple::DestinationPort(port) => destination = Some(port),
+                _ => {}
+            }
+        }
+    }
+    (source, destination)
 }

@@ -8,12 +8,14 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
+use netlink_packet_route::RouteNetlinkMessage::GetNsId;
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage, NsidMessageBuffer};
 use viaduct_ir::Protocol;
 
 use super::conntrack::Conntrack;
 use super::ports_show_client;
 use crate::bpf::flow_entry::{FlowTuple, OWNER_CONNTRACK, OWNER_FLOW_TABLE};
-use crate::rtnetlink::{GET, RawNetlinkRequest, attribute, read_u32, rtnetlink};
+use crate::netlink::{Netlink, parse_each};
 use crate::sock_diag::{ESTABLISHED, HALF_CLOSED, LISTENING, SockDiag};
 
 /// Adds the connections within `cluster` to `found`, as the client's tuple and the flow's owner. It
@@ -71,11 +73,10 @@ fn classify(sent: FlowTuple, listens: bool, conntrack: &mut Conntrack) -> Vec<(F
 
 /// Returns whether a namespace has an ID in this one, as it does if a veth pair joins the two.
 fn is_peer_namespace(namespace: &File) -> bool {
-    // `NETNSA_NSID` and `NETNSA_FD`.
-    let (id, fd) = (1, 3);
-    let request = RawNetlinkRequest::new(libc::RTM_GETNSID, GET, &[0; 4])
-        .attribute(fd, &namespace.as_raw_fd().to_ne_bytes());
-    let reply = rtnetlink().and_then(|mut socket| request.query(&mut socket));
-    let id = reply.map(|it| read_u32(attribute(it.get(4..)?, id)?));
-    matches!(id, Ok(Some(id)) if id.cast_signed() >= 0)
+    let mut request = NsidMessage::default();
+    request.attributes = vec![NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned())];
+    let reply = Netlink::route().and_then(|mut socket| socket.get(GetNsId(request)));
+    let reply = reply.unwrap_or_default();
+    let attributes = reply.get(size_of::<NsidMessageBuffer>()..);
+    parse_each(attributes.unwrap_or_default()).any(|it| matches!(it, NsidAttribute::Id(0..)))
 }
