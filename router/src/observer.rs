@@ -61,7 +61,8 @@ impl WallClock {
 
 impl Observer {
     pub(crate) fn new(
-        (flows, samples): (FlowSweeper, SampleRing),
+        flows: FlowSweeper,
+        samples: SampleRing,
         workers: Vec<Arc<WorkerShared>>,
     ) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;

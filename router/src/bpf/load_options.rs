@@ -1,6 +1,7 @@
 //! The settings with which the forwarding programs are loaded: their globals and their maps' sizes.
 
 use std::path::Path;
+use std::time::Duration;
 
 use aya::{Ebpf, EbpfLoader};
 use viaduct_fib::{
@@ -51,39 +52,41 @@ pub(crate) struct BpfFeatures {
 pub const MIN_DEFAULT_FLOWS: u32 = 131_072;
 
 /// Load-time settings of the forwarding programs.
-pub(super) struct BpfLoadOptions<'a> {
-    /// The directory in which to pin the maps that survive agent restarts.
-    pub(super) pins: Option<&'a Path>,
+#[derive(Clone, Copy)]
+pub(crate) struct BpfLoadOptions {
     /// The size of the XSK map.
-    pub(super) slots: u32,
-    pub(super) workers: u32,
-    pub(super) heartbeat_timeout_ns: u64,
-    pub(super) features: BpfFeatures,
-    pub(super) observability: ObservabilityLevel,
-    pub(super) reads_kernel: bool,
+    pub(crate) slots: u32,
+    pub(crate) workers: u32,
+    pub(crate) heartbeat_timeout: Duration,
+    pub(crate) features: BpfFeatures,
+    pub(crate) observability: ObservabilityLevel,
+    /// Lets the programs read kernel memory, which needs BTF.
+    pub(crate) reads_kernel: bool,
 }
 
-impl BpfLoadOptions<'_> {
+impl BpfLoadOptions {
     pub(super) fn flow_capacity(&self) -> u32 {
         let wanted = self.features.max_flows.unwrap_or(MIN_DEFAULT_FLOWS);
         small_maps::limit().map_or(wanted, |it| it.min(wanted))
     }
 
-    pub(super) fn load(&self, is_resizing: bool) -> Result<Ebpf, RouterError> {
+    /// Loads the object. The maps that survive agent restarts are pinned in `pins`.
+    pub(super) fn load(&self, pins: Option<&Path>, is_resizing: bool) -> Result<Ebpf, RouterError> {
         let mut loader = EbpfLoader::new();
         small_maps::configure(&mut loader);
-        if let Some(pins) = self.pins {
+        if let Some(pins) = pins {
             flow_resize::pin_maps(&mut loader, pins, is_resizing);
         }
-        nodeport::configure_maps(&mut loader, self.pins.filter(|_| self.features.node_ports));
+        nodeport::configure_maps(&mut loader, pins.filter(|_| self.features.node_ports));
         let native_peers = if self.features.native_routing {
             MAX_NEXT_HOPS
         } else {
             1
         };
+        let timeout_ns = u64::try_from(self.heartbeat_timeout.as_nanos()).unwrap_or(u64::MAX);
         let ports = FAST_PATH_SNAT_PORTS;
         loader
-            .override_global("heartbeat_timeout_ns", &self.heartbeat_timeout_ns, true)
+            .override_global("heartbeat_timeout_ns", &timeout_ns, true)
             .override_global("fail_closed", &u32::from(self.features.fail_closed), true)
             .override_global("has_fast_path", &u32::from(self.features.fast_path), true)
             .override_global(

@@ -43,7 +43,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use aya::Ebpf;
 use aya::maps::Map;
@@ -68,8 +67,7 @@ pub(crate) use self::heartbeat::{MAX_WORKERS, WorkerHeartbeat};
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
 use self::libbpf::SharedMaps;
 pub(crate) use self::link::{link_ifindex, replace_program};
-pub(crate) use self::load_options::BpfFeatures;
-use self::load_options::BpfLoadOptions;
+pub(crate) use self::load_options::{BpfFeatures, BpfLoadOptions};
 pub use self::load_options::{MIN_DEFAULT_FLOWS, ObservabilityLevel};
 use self::maps::{BpfArray, SteeringMaps};
 pub(crate) use self::memif::{LeaseProgram, LeaseRequest, load_memif_steering};
@@ -199,42 +197,23 @@ impl BpfDatapath {
     ///
     /// - `pins` is a directory in bpffs, which is created if missing.
     /// - `unused` names programs to skip, which saves verifier time.
-    /// - `slots` is the size of the XSK map.
-    /// - `flows` enables flow counting and packet capture.
     pub(crate) fn load(
         pins: &Path,
         unused: &[&str],
-        (slots, workers): (u32, u32),
-        heartbeat_timeout: Duration,
-        mut features: BpfFeatures,
-        flows: bool,
+        mut options: BpfLoadOptions,
     ) -> Result<Self, RouterError> {
         // A previous agent's connections have to be forwarded until they are handed over.
-        features.node_ports |=
+        options.features.node_ports |=
             nodeport::pin_path(pins).exists() || layout1::node_ports::is_pinned(pins);
         // XDP cannot see offloaded VLAN tags without BTF, or if lockdown forbids reading kernel
         // memory.
-        let reads_kernel = has_btf();
-        let load = |reads_kernel| {
-            let load = BpfLoadOptions {
-                pins: Some(pins),
-                slots,
-                workers,
-                heartbeat_timeout_ns: u64::try_from(heartbeat_timeout.as_nanos())
-                    .unwrap_or(u64::MAX),
-                features,
-                observability: if flows {
-                    ObservabilityLevel::Packets
-                } else {
-                    ObservabilityLevel::Off
-                },
-                reads_kernel,
-            };
-            Self::load_into(pins, &load, unused)
-        };
-        let mut loaded = load(reads_kernel);
-        if reads_kernel && let Err(error) = loaded {
-            loaded = load(false).map(|mut datapath| {
+        options.reads_kernel &= has_btf();
+        let mut loaded = Self::load_into(pins, &options, unused);
+        if options.reads_kernel
+            && let Err(error) = loaded
+        {
+            options.reads_kernel = false;
+            loaded = Self::load_into(pins, &options, unused).map(|mut datapath| {
                 let doing = "cannot load the eBPF programs with access to kernel memory";
                 let text = format_error_chain(&error);
                 let lines: Vec<_> = text.trim_end().lines().collect();
@@ -249,11 +228,7 @@ impl BpfDatapath {
         loaded
     }
 
-    fn load_into(
-        pins: &Path,
-        load: &BpfLoadOptions<'_>,
-        unused: &[&str],
-    ) -> Result<Self, RouterError> {
+    fn load_into(pins: &Path, load: &BpfLoadOptions, unused: &[&str]) -> Result<Self, RouterError> {
         fs::create_dir_all(pins).map_err(|e| {
             RouterError::new(
                 format!("cannot create {}", pins.display()),
@@ -262,7 +237,7 @@ impl BpfDatapath {
         })?;
         let is_upgrade = layout1::prepare_upgrade(pins);
         let old_flows = OldFlowTable::open(pins, load.flow_capacity());
-        let mut ebpf = load.load(old_flows.is_some())?;
+        let mut ebpf = load.load(Some(pins), old_flows.is_some())?;
         let Some(Map::Array(data)) = ebpf.map("heartbeat") else {
             return Err(RouterError::new(
                 "cannot load the BPF programs",

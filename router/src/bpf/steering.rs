@@ -73,7 +73,8 @@ impl BpfDatapath {
     /// Registers a device's settings. Call this before attaching a program to the device.
     pub(crate) fn set_device(
         &mut self,
-        (name, ifindex): (&str, u32),
+        name: &str,
+        ifindex: u32,
         device: DeviceEntry,
     ) -> Result<(), RouterError> {
         let doing = format_args!("cannot register {name} with the eBPF programs");

@@ -118,10 +118,9 @@ impl BpfTestRunner {
         // alive.
         let longest = i64::MAX.unsigned_abs();
         let mut ebpf = BpfLoadOptions {
-            pins: None,
             slots: 1,
             workers: 1,
-            heartbeat_timeout_ns: if agent_down { 0 } else { longest },
+            heartbeat_timeout: Duration::from_nanos(if agent_down { 0 } else { longest }),
             features: BpfFeatures {
                 fast_path: true,
                 native_routing,
@@ -130,7 +129,7 @@ impl BpfTestRunner {
             observability,
             reads_kernel: super::has_btf(),
         }
-        .load(false)?;
+        .load(None, false)?;
         for name in ["viaduct_tc_pod", "viaduct_tc_underlay", "viaduct_tc_behind"] {
             let loaded = classifier(&mut ebpf, name)?.load();
             loaded.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;

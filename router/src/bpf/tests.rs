@@ -3,6 +3,9 @@
 //!
 //! They attach nothing and have no time limit, so they also suit an emulated machine.
 
+use std::time::Duration;
+
+use super::ObservabilityLevel::{Off, Packets};
 use super::*;
 
 /// The maximum number of instructions that the verifier may process for one program. The verifier
@@ -46,9 +49,17 @@ fn the_verifier_accepts_the_forwarding_programs() {
         fail_closed: true,
         ..off
     };
-    for (features, flows) in [(usual, true), (all, true), (closed, false)] {
-        let (pins, timeout) = (pins(), Duration::from_secs(1));
-        let loaded = BpfDatapath::load(pins.path(), &[], (1, 1), timeout, features, flows);
+    for (features, observability) in [(usual, Packets), (all, Packets), (closed, Off)] {
+        let options = BpfLoadOptions {
+            slots: 1,
+            workers: 1,
+            heartbeat_timeout: Duration::from_secs(1),
+            features,
+            observability,
+            reads_kernel: true,
+        };
+        let pins = pins();
+        let loaded = BpfDatapath::load(pins.path(), &[], options);
         let mut hooks = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
         if features.memif {
             hooks.load_lease_programs(1).unwrap();

@@ -189,7 +189,7 @@ impl Router {
             first_worker: u16::try_from(attached.first_worker).unwrap_or(0),
         };
         self.programs
-            .set_device((&attached.interface, attached.ifindex), device)
+            .set_device(&attached.interface, attached.ifindex, device)
     }
 
     /// Attaches a tc program to the default network's IPv4 and IPv6 VXLAN devices, and detaches the

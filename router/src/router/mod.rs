@@ -38,7 +38,7 @@ pub use self::xdp_attachment::xdp_obstacle;
 use self::xsk_binding::first_xsk_slot;
 pub use self::zero_copy::may_support_zero_copy;
 use crate::bpf::attach::has_tcx;
-use crate::bpf::{BpfDatapath, BpfFeatures, kernel_at_least};
+use crate::bpf::{BpfDatapath, BpfFeatures, BpfLoadOptions, ObservabilityLevel, kernel_at_least};
 use crate::error::RouterError;
 use crate::memif::MemifServer;
 
@@ -83,13 +83,11 @@ impl Router {
         options.check()?;
         options.resolve();
         let ports = options.port_ids();
-        let slots = first_xsk_slot(PortId(u16::try_from(ports).unwrap_or(u16::MAX)));
-        let mut programs = BpfDatapath::load(
-            &options.pins,
-            unused_programs(&options),
-            (slots, u32::try_from(options.workers).unwrap_or(u32::MAX)),
-            options.heartbeat_timeout,
-            BpfFeatures {
+        let load = BpfLoadOptions {
+            slots: first_xsk_slot(PortId(u16::try_from(ports).unwrap_or(u16::MAX))),
+            workers: u32::try_from(options.workers).unwrap_or(u32::MAX),
+            heartbeat_timeout: options.heartbeat_timeout,
+            features: BpfFeatures {
                 fail_closed: options.fail_closed,
                 fast_path: options.tc == TcRole::FastPath,
                 native_routing: options.native_routing,
@@ -98,8 +96,14 @@ impl Router {
                 memif: options.memif_budget.is_some(),
                 max_flows: Some(options.max_flows),
             },
-            options.flows,
-        )?;
+            observability: if options.flows {
+                ObservabilityLevel::Packets
+            } else {
+                ObservabilityLevel::Off
+            },
+            reads_kernel: true,
+        };
+        let mut programs = BpfDatapath::load(&options.pins, unused_programs(&options), load)?;
         programs.clsact = options.clsact || !has_tcx();
         let mut router = Self {
             workers: WorkerPool::new(&options)?,

@@ -65,7 +65,7 @@ impl Router {
         let workers = self.workers.iter().map(|it| Arc::clone(&it.shared));
         let observed = self.programs.observed.take_if(|_| self.options.flows);
         observed
-            .map(|maps| Observer::new(maps, workers.collect()))
+            .map(|(flows, samples)| Observer::new(flows, samples, workers.collect()))
             .transpose()
     }
 
