@@ -19,8 +19,8 @@ const TUNNEL_HEADER_LEN: u8 = 24;
 const PLAIN_OFFLOADS: u32 = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
 /// `TUN_F_UDP_TUNNEL_GSO` and `TUN_F_UDP_TUNNEL_GSO_CSUM` of Linux 6.17.
 const TUNNEL_OFFLOADS: u32 = 0x80 | 0x100;
-/// The frames that the device queues: two rounds of `router/bpf/encryption/encryption_queue.h`, and the packets
-/// that overdraw them.
+/// The frames that the device queues: two rounds of `router/bpf/encryption/encryption_queue.h`, and
+/// the packets that overdraw them.
 const QUEUE_LEN: u32 = 20_480;
 
 /// A TAP device that is up. It disappears when its file is closed, however the process exits.

@@ -26,7 +26,8 @@ volatile const __u32 known_sender_mark;
 volatile const __u32 nat_reply_mark;
 // Any other packet of a flow that conntrack owns.
 volatile const __u32 conntrack_mark;
-// A TCP or UDP packet between pods (flow_marks.h). The offsets and bits must match router/fib/src/ids.rs.
+// A TCP or UDP packet between pods (flow_marks.h). The offsets and bits must match
+// router/fib/src/ids.rs.
 volatile const __u32 flow_mark;
 #define KNOWN_BIT (1 << 13) // the flow table knows the direction
 #define REPLY_BIT (1 << 12)

@@ -4,8 +4,9 @@
 //
 // Senders get slots per round, as in upcall.h. A sender's limit is proportional to the slots that
 // are still free, so a flood always leaves room for others. The worker starts the next round when it
-// reads a frame that is stamped with the current one (router/wireguard/src/fairness.rs). The queue therefore
-// holds at most two rounds, and a lost packet occupies its slot only until its round ends.
+// reads a frame that is stamped with the current one (router/wireguard/src/fairness.rs). The queue
+// therefore holds at most two rounds, and a lost packet occupies its slot only until its round
+// ends.
 #ifndef VIADUCT_ENCRYPTION_QUEUE_H
 #define VIADUCT_ENCRYPTION_QUEUE_H
 

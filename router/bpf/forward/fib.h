@@ -291,8 +291,8 @@ static __always_inline struct route lookup_route(__u32 network, __u32 vni,
 	return entry->route;
 }
 
-// Selects one of a next hop's ECMP paths by flow hash, like `select_path` in router/fib/src/entry.rs.
-// Returns NULL if the next hop is unresolved.
+// Selects one of a next hop's ECMP paths by flow hash, like `select_path` in
+// router/fib/src/entry.rs. Returns NULL if the next hop is unresolved.
 static __always_inline struct tunnel_path *select_path(const struct next_hop *hop, __u32 hop_id,
 						       __u32 hash)
 {

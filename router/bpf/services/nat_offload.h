@@ -5,8 +5,8 @@
 //
 // nftables marks NATed packets (control/reconciler/src/ruleset/nat_tracking.rs). An egress
 // program counts each flow's packets to its backend, and reports busy flows to the agent. The agent
-// reads the NAT from conntrack (control/daemon/src/services/nat_offload.rs), and adds it to the flow's two
-// entries. The ingress programs then rewrite and forward the connection's packets.
+// reads the NAT from conntrack (control/daemon/src/services/nat_offload.rs), and adds it to the
+// flow's two entries. The ingress programs then rewrite and forward the connection's packets.
 //
 // A packet periodically goes through the kernel (revalidation.h). The entry stays valid only if
 // that packet leaves the kernel as the fast path would have sent it. So a new firewall rule,

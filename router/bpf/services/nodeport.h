@@ -12,9 +12,9 @@
 //
 // These entries are the only record of their connection, so they have no timeout. A
 // connection that closes within a second never reaches conntrack. The agent hands every other one
-// over (control/daemon/src/services/node_ports.rs). Until then the kernel would mistake the connection's
-// packets for another one's, so those that the fast path cannot forward are dropped. That makes the
-// hand-over urgent, and TCP retransmits them.
+// over (control/daemon/src/services/node_ports.rs). Until then the kernel would mistake the
+// connection's packets for another one's, so those that the fast path cannot forward are dropped.
+// That makes the hand-over urgent, and TCP retransmits them.
 //
 // An urgent hand-over takes 100 ms, or up to 500 ms with a large flow table. Before it, a client's
 // RST is accepted up to 4 MB beyond the backend's last ACK. After it, conntrack accepts any

@@ -115,8 +115,8 @@ pub const BACKEND_HASH_SEED: u32 = 0x7664_6c62;
 pub const POLICY_GENERATIONS: u32 = 1 << 12;
 /// The `skb->priority` value that shows that Viaduct's nftables table has evaluated a packet. The
 /// value is set on packets whose destination pod is isolated by a network policy. An eBPF check
-/// (`router/bpf/policy/interlock.h`) drops packets that are forwarded to such a pod without this value.
-/// Written as a tc class, the value is `7665:0`.
+/// (`router/bpf/policy/interlock.h`) drops packets that are forwarded to such a pod without this
+/// value. Written as a tc class, the value is `7665:0`.
 pub const ALLOWED_PRIORITY: u32 = 0x7665_0000;
 
 /// The packet mark of a client's packet to a local Service backend that replies by direct server

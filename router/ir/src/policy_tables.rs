@@ -1,4 +1,5 @@
-//! Network policies in the form that the eBPF programs evaluate (`router/bpf/policy/policy_rules.h`).
+//! Network policies in the form that the eBPF programs evaluate
+//! (`router/bpf/policy/policy_rules.h`).
 //!
 //! The tables cover TCP and UDP between pods, and have a bounded size. They never allow more than
 //! the [`Policies`](crate::Policies) that they come from. nftables evaluates what they leave out.

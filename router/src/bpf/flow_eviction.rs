@@ -1,8 +1,8 @@
 //! Selects the flows that yield their entries when the flow table is under pressure.
 //!
-//! A share is under pressure well before its limit (`router/bpf/flow/flow_table.h`), which leaves room for
-//! the flows that open until the next sweep. It gives up only its excess, the oldest flows first.
-//! Once the table is half full, the other shares' finished flows yield too.
+//! A share is under pressure well before its limit (`router/bpf/flow/flow_table.h`), which leaves
+//! room for the flows that open until the next sweep. It gives up only its excess, the oldest flows
+//! first. Once the table is half full, the other shares' finished flows yield too.
 //!
 //! A late packet needs its flow's entry only for a policy's verdict. So a busy share's other finished
 //! flows yield in the sweep that finds them, which saves reading them again and again.

@@ -1,5 +1,5 @@
-//! The agent's access to the pinned flow table (`router/bpf/flow/flow_table.h`). It reads entries with
-//! bpf(2), and changes them through a program (`router/bpf/flow/flow_control.h`).
+//! The agent's access to the pinned flow table (`router/bpf/flow/flow_table.h`). It reads entries
+//! with bpf(2), and changes them through a program (`router/bpf/flow/flow_control.h`).
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,6 +1,6 @@
-//! Offloads the NAT of busy Service connections to the fast path (`router/bpf/services/nat_offload.h`). The
-//! eBPF programs report candidate connections. For each one, the agent installs in the fast path
-//! the same address rewrites that the kernel applies.
+//! Offloads the NAT of busy Service connections to the fast path
+//! (`router/bpf/services/nat_offload.h`). The eBPF programs report candidate connections. For each
+//! one, the agent installs in the fast path the same address rewrites that the kernel applies.
 
 use std::io;
 use std::net::SocketAddr;

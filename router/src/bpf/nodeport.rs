@@ -1,4 +1,5 @@
-//! The connections that the fast path opens for external clients (`router/bpf/services/nodeport.h`).
+//! The connections that the fast path opens for external clients
+//! (`router/bpf/services/nodeport.h`).
 
 use std::fs;
 use std::io;

@@ -1,4 +1,5 @@
-//! Writes the maps with which the fast path evaluates policies (`router/bpf/policy/policy_rules.h`).
+//! Writes the maps with which the fast path evaluates policies
+//! (`router/bpf/policy/policy_rules.h`).
 
 use std::net::IpAddr;
 

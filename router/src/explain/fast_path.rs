@@ -152,7 +152,8 @@ fn inner_frame<'a>(frame: &'a [u8], outer: &OuterHeaders) -> Result<&'a [u8], Fa
     }
 }
 
-/// Checks that the eBPF programs can parse the packet (`parse_packet` in `router/bpf/base/parse.h`).
+/// Checks that the eBPF programs can parse the packet (`parse_packet` in
+/// `router/bpf/base/parse.h`).
 fn check_parsable(frame: &[u8], packet: &IpPacket) -> Result<(), FastPathMiss> {
     let kind = Ethernet::parse(frame).map_or(0, |header| header.ether_type);
     if !matches!(kind, ethernet::IPV4 | ethernet::IPV6) {

@@ -1,8 +1,8 @@
 //! Joins a memif port to the pod's veth, through a TAP device in the pod's network namespace.
 //!
 //! A frame that a worker writes leaves the pod like one from a socket, so every protection and
-//! feature applies to it. `router/bpf/workers/memif_tap.bpf.c` steers both directions. All of this runs on
-//! a thread in that namespace.
+//! feature applies to it. `router/bpf/workers/memif_tap.bpf.c` steers both directions. All of this
+//! runs on a thread in that namespace.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

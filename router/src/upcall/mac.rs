@@ -9,7 +9,8 @@ const MAC_PREFIX: [u8; 3] = [0x02, 0x76, 0x64];
 /// A flag in the fourth byte of the synthetic source MAC that frames carry on an upcall veth. The
 /// flag indicates that the frame's original source MAC was the sending pod's own MAC.
 const OWN_MAC_FLAG: u8 = 1;
-/// The flag of a frame that must follow its flow's queued packets (`router/bpf/workers/flow_handover.h`).
+/// The flag of a frame that must follow its flow's queued packets
+/// (`router/bpf/workers/flow_handover.h`).
 pub(crate) const FOLLOWER_FLAG: u8 = 2;
 /// The flag of a follower that the worker has to report as sent.
 pub(crate) const AWAITED_FLAG: u8 = 4;

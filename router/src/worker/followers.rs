@@ -1,4 +1,5 @@
-//! Sends the followers of a flow that moves to the fast path (`router/bpf/workers/flow_handover.h`).
+//! Sends the followers of a flow that moves to the fast path
+//! (`router/bpf/workers/flow_handover.h`).
 
 use viaduct_fib::PortId;
 

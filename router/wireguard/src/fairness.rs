@@ -1,8 +1,9 @@
 //! Keeps a flooding pod from filling the two queues of a worker.
 //!
-//! An eBPF program shares the TAP device's queue by [`Rounds`] (`router/bpf/encryption/encryption_queue.h`).
-//! The socket's queue holds ciphertext, whose senders only the worker can see. Delivering a packet
-//! costs more than decrypting it, so the [`Shedder`] drains that queue by not delivering a flood.
+//! An eBPF program shares the TAP device's queue by [`Rounds`]
+//! (`router/bpf/encryption/encryption_queue.h`). The socket's queue holds ciphertext, whose senders
+//! only the worker can see. Delivering a packet costs more than decrypting it, so the [`Shedder`]
+//! drains that queue by not delivering a flood.
 
 use std::io;
 use std::os::fd::BorrowedFd;

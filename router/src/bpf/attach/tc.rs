@@ -182,9 +182,9 @@ impl BpfDatapath {
 
     /// Ensures that each device in `interfaces` has ingress and egress programs that enforce the
     /// policy interlock. The interlock is a safeguard that keeps pods isolated while the nftables
-    /// table with the network policy rules is missing (`router/bpf/policy/interlock.h`). Devices outside
-    /// `interfaces` lose any programs whose only job is to enforce the interlock, but those in
-    /// `selected` keep the egress filter. Returns the first error that occurs.
+    /// table with the network policy rules is missing (`router/bpf/policy/interlock.h`). Devices
+    /// outside `interfaces` lose any programs whose only job is to enforce the interlock, but those
+    /// in `selected` keep the egress filter. Returns the first error that occurs.
     pub(crate) fn attach_interlock(
         &mut self,
         interfaces: &BTreeSet<u32>,

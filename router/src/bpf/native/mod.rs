@@ -1,5 +1,5 @@
-//! Native routing: maintains the map of on-link nodes, and probes them. `router/bpf/forward/native.h`
-//! describes the protocol.
+//! Native routing: maintains the map of on-link nodes, and probes them.
+//! `router/bpf/forward/native.h` describes the protocol.
 //!
 //! Unlike the fast path's FIB, the map keeps a node's entry while its next hop is updated or
 //! unresolved, because the node may still be sending native packets.
