@@ -4,7 +4,7 @@
 //! `Orchestrator` owns the desired state (`state::desired::DesiredState`), applies one change at a
 //! time, and publishes each result as a `StateSnapshot`. Requests arrive at
 //! `control_socket::handlers::ControlHandler`, and [`report`] builds the replies. The `viaduct-cli`
-//! crate renders them as text.
+//! crate renders them as text. A new feature implements the traits in `features`.
 //!
 //! Each module depends only on modules in the rows below its own, or to its right.
 //!
@@ -13,9 +13,9 @@
 //! | Entry points | `run`, `cleanup`, `bpffs` |
 //! | Interfaces | `health`, `metrics`, `status_page`, `control_socket` |
 //! | Diagnostics | `doctor`, `explain`, `report`, `preflight`, `flows`, `ipcache` |
-//! | Features | `bgp`, `cni`, `cni_install`, `encryption`, `services` |
+//! | Features | `features`, `bgp`, `cni`, `cni_install`, `encryption`, `services` |
 //! | Desired state | `orchestrator`, `policy`, `domains`, `dns`, `load_balancer`, `state` |
-//! | Foundations | `kubernetes`, `gossip`, `datapath`, `process`, `util` |
+//! | Foundations | `kubernetes`, `gossip`, `datapath`, `process`, `problem`, `exposition`, `util` |
 #![forbid(unsafe_code)]
 // `println` panics when its reader has gone.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -33,6 +33,8 @@ pub mod doctor;
 mod domains;
 pub mod encryption;
 pub mod explain;
+mod exposition;
+mod features;
 mod flows;
 mod gossip;
 mod health;
@@ -43,6 +45,7 @@ mod metrics;
 mod orchestrator;
 pub mod policy;
 pub mod preflight;
+mod problem;
 pub mod process;
 pub mod report;
 pub mod run;

@@ -6,8 +6,8 @@ use viaduct_netlink::Kernel;
 use viaduct_reconciler::{Leftovers, LeftoversError};
 use viaduct_router::{attached_program_ids, remove_attachments, remove_encryption};
 
-use crate::bgp::peer_file;
 use crate::datapath::options::current_netns;
+use crate::features;
 use crate::kubernetes::cluster::manifest_cache;
 use crate::process::locks::{
     is_running, lasting_holder, lock, namespace_holder, remove_runtime_files,
@@ -83,10 +83,11 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
             runtime.lock_path(node),
             pins.clone(),
             commands.clone(),
-            peer_file::path(runtime, node),
         ];
-        let known =
-            files.iter().any(|file| file.exists()) || !attached_program_ids(&pins).is_empty();
+        let features = features::cleanups(runtime, node);
+        let known = features.iter().any(|it| it.knows_node)
+            || files.iter().any(|file| file.exists())
+            || !attached_program_ids(&pins).is_empty();
         // Locking fails if an agent is running. Do not create the file: the node name may be
         // mistyped.
         let held = runtime
@@ -115,7 +116,13 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
             held => held,
         };
         // Routers must stop sending before the node stops forwarding.
-        let warnings = peer_file::withdraw(runtime, node).await;
+        let (mut warnings, mut learned) = (Vec::new(), Vec::new());
+        for feature in features {
+            if let Some(withdraw) = feature.withdraw {
+                warnings.extend(withdraw.await);
+            }
+            learned.extend(feature.files);
+        }
         let hooks = remove_attachments(&pins)
             .with_context(|| format!("cannot remove {}", pins.display()))?;
         let entries = found.remove(&kernel).await?;
@@ -124,7 +131,7 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         Checkpoint::new(runtime, node)
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;
-        let learned = [runtime.domains_path(node), runtime.history_path(node)];
+        learned.push(runtime.history_path(node));
         for file in learned.iter().filter(|it| it.exists()) {
             std::fs::remove_file(file)
                 .with_context(|| format!("cannot remove {}", file.display()))?;

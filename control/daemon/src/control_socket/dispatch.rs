@@ -24,12 +24,12 @@ use viaduct_reconciler::{DenyCounter, drop_counters};
 
 use super::handlers::ControlHandler;
 use crate::explain::{self, ExplainInputs};
+use crate::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
 use crate::flows::FlowsHandle;
 use crate::gossip::announcer::GOSSIP_STOPPED;
 use crate::gossip::peers::has_configured_peers;
 use crate::orchestrator::StateSnapshot;
 use crate::policy::{self, PolicyView};
-use crate::report::metrics::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
 use crate::report::{self, not_ready, route_origins};
 use crate::{doctor, preflight};
 

@@ -12,20 +12,18 @@ use viaduct_kubernetes::{ApiCounters, EventProblem};
 use viaduct_model::Vtep;
 use viaduct_reconciler::{DenyCounter, StatusHandle};
 
-use crate::bgp::BgpManager;
 use crate::cni::CniHandler;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
-use crate::dns::NodeLocalDns;
 use crate::encryption::EncryptionManager;
+use crate::exposition::{Metrics, MonotonicCounters};
+use crate::features::Features;
 use crate::flows::FlowsHandle;
 use crate::kubernetes::cluster;
 use crate::orchestrator::{OrchestratorHandle, StateSnapshot};
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::procfs::{ProcessUsage, interface_counters};
-use crate::report::metrics::exposition::{Metrics, MonotonicCounters};
 use crate::report::{self, MetricsInputs, ReportView, TableSample};
-use crate::services::l2_announcer::L2AnnouncerStatus;
 use crate::services::maps::ServiceMaps;
 use crate::util::problem_list::ProblemList;
 
@@ -41,7 +39,7 @@ pub(crate) struct ControlHandler {
     pub(crate) gossip: Option<GossipHandle>,
     pub(crate) services: ServiceMaps,
     pub(crate) encryption: EncryptionManager,
-    pub(crate) bgp: BgpManager,
+    pub(crate) features: Features,
     /// The current problems of the servers that answer the health checks of external load
     /// balancers.
     pub(crate) health: ProblemList,
@@ -53,13 +51,9 @@ pub(crate) struct ControlHandler {
     /// server.
     pub(crate) contact: Option<Arc<ApiCounters>>,
     pub(crate) heartbeat: ControlHeartbeat,
-    /// The node-local DNS server, or `None` if the configuration has no `[dns]` section.
-    pub(crate) dns: Option<Arc<NodeLocalDns>>,
     pub(crate) started: Instant,
     /// Packet counter samples from the last minute.
     pub(crate) history: Arc<CounterHistory>,
-    /// The status of load-balancer IP allocation and announcement.
-    pub(crate) balancing: watch::Receiver<Arc<L2AnnouncerStatus>>,
     /// Creates readers of the FIB.
     pub(crate) tables: FibReaderFactory,
     /// The flow records. `None` if flow recording is disabled.
@@ -75,6 +69,7 @@ const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 impl ControlHandler {
     /// Returns a view of the agent's state for building reports. The view omits the gossip status.
     pub(super) fn view<'a>(&'a self, state: &'a StateSnapshot) -> ReportView<'a> {
+        let (features, health) = self.features.status();
         ReportView {
             state,
             router: &self.router,
@@ -85,13 +80,11 @@ impl ControlHandler {
             metrics: self.metrics.get(),
             page: self.page.get(),
             overdue_pod: self.containers.overdue_pod(state),
-            domains: (self.orchestrator.state().domains).and_then(|it| it.status()),
-            dns: self.dns.as_ref().map(|dns| dns.status()),
             encryption: self.encryption.status(),
             learning: self.is_awaiting_routes(state),
             recent: &self.history,
-            balancing: self.balancing.borrow().clone(),
-            bgp: self.bgp.status(),
+            features,
+            health,
             table_sample: self.table_sample.borrow().clone(),
         }
     }

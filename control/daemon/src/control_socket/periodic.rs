@@ -34,7 +34,7 @@ impl ControlHandler {
                 tracing::warn!(fix = problem.fix.as_deref(), "{}", problem.text);
             }
             logged_memif = memif;
-            let lacking: BTreeSet<_> = self.balancing.borrow().lacking.iter().cloned().collect();
+            let lacking = BTreeSet::from_iter(self.features.balancing.borrow().lacking.clone());
             for (service, why) in lacking.difference(&logged_lacking) {
                 tracing::warn!("{service} {why}");
             }

@@ -38,7 +38,7 @@ use self::paths::{OverlayPath, overlay_paths};
 use self::probes::{NodeProbeResult, path_report, probe_node};
 use self::tunnel::LocalVtep;
 use crate::datapath::shared_router::SharedRouter;
-use crate::report::NodeProblem;
+use crate::problem::{NodeProblem, Subject};
 
 /// The maximum number of nodes that `viaduct doctor` probes. All nodes are probed concurrently,
 /// because the command waits only 30 seconds for the agent's reply.
@@ -186,7 +186,7 @@ fn clock_skew_problem(paths: &[PathReport]) -> Option<Problem> {
     let fix = "synchronize all nodes with the same NTP servers (timedatectl shows whether a node \
                is synchronized)";
     let text = format!("other nodes' clocks differ from this one's: {skewed}");
-    Some(NodeProblem::minor("kernel", text, Some(fix.to_owned())).into())
+    Some(NodeProblem::minor(Subject::Kernel, text, Some(fix.to_owned())).into())
 }
 
 /// Reports the nodes that are reachable through the tunnel but do not respond to gossip.
@@ -205,7 +205,7 @@ fn gossip_blocked_problem(paths: &[PathReport], peers: &Peers) -> Option<Problem
     let blocked = abbreviated_list(blocked.map(|it| it.node.clone()))?;
     let text = format!("these nodes respond through the tunnel, but not to gossip: {blocked}");
     let fix = format!("allow UDP port {port} between the nodes, in both directions");
-    Some(NodeProblem::minor("gossip", text, Some(fix)).into())
+    Some(NodeProblem::minor(Subject::Gossip, text, Some(fix)).into())
 }
 
 /// Joins the first [`MAX_NAMED`] items and counts the rest. Returns `None` if there are no items.

@@ -190,7 +190,7 @@ impl DomainPolicies {
     }
 
     /// Returns the counters and problems, or `None` if no local pod has needed the proxy.
-    pub(crate) fn status(&self) -> Option<DomainStatus> {
+    pub(crate) fn proxy_status(&self) -> Option<DomainStatus> {
         let plan = self.plan()?;
         let proxy = self.proxy.get()?;
         let mut status = DomainStatus::new(&self.config, &plan, proxy, &self.store.lock());

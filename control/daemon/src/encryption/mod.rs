@@ -246,7 +246,8 @@ impl EncryptionManager {
         &self,
         mut states: watch::Receiver<StateSnapshot>,
         mut gossip: Option<watch::Receiver<GossipNodes>>,
-        (mut agent, reconciler): (StatusHandle, AgentHandle),
+        mut agent: StatusHandle,
+        reconciler: AgentHandle,
         kernel: &Kernel,
     ) -> String {
         if self.0.key_path.is_none() {

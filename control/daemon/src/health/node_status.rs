@@ -128,7 +128,7 @@ async fn publish_status(
             _ => None,
         };
         let vtep = handler.vtep();
-        let balanced = handler.balancing.borrow().balanced.clone();
+        let balanced = handler.features.balancing.borrow().balanced.clone();
         own.send_if_modified(|current| {
             let new = DesiredStatus {
                 vtep: vtep.or_else(|| current.vtep.clone()),

@@ -17,8 +17,8 @@ use viaduct_process::http::{HttpServer, text_response};
 use viaduct_reconciler::{DenyCounter, drop_counters};
 
 use crate::control_socket::handlers::ControlHandler;
+use crate::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
 use crate::preflight::metrics_bind_error;
-use crate::report::metrics::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
 use crate::util::ttl_cache::TtlCache;
 
 /// How long the metrics and the readiness result are cached. The same interval is used between

@@ -103,30 +103,40 @@ pub(crate) struct Orchestrator {
     missing_vteps: MissingVteps,
 }
 
+/// The state with which the reconciler was started.
+pub(crate) struct InitialState {
+    pub(crate) desired: DesiredState,
+    pub(crate) merged: Arc<MergeResult>,
+    pub(crate) compiled: ClusterCompiler,
+    pub(crate) remote_pods: RemotePods,
+}
+
+/// The sources of updates that the orchestrator watches.
+pub(crate) struct Sources {
+    pub(crate) gossip: Option<GossipHandle>,
+    pub(crate) cluster: Option<watch::Receiver<viaduct_kubernetes::ClusterState>>,
+    pub(crate) dns: watch::Receiver<Vec<IpAddr>>,
+    /// Receives SIGHUP from the beginning of the startup, so that no reload is lost.
+    pub(crate) hang_up: Signal,
+}
+
 impl Orchestrator {
-    /// Creates the orchestrator and a handle to it. The orchestrator's initial state is the state
-    /// with which the reconciler was started.
-    ///
-    /// `hang_up` has been receiving SIGHUP since startup began, so a reload that was requested
-    /// meanwhile is not lost.
+    /// Creates the orchestrator and a handle to it.
     pub(crate) fn new(
-        desired: DesiredState,
-        (status, agent): (StatusHandle, AgentHandle),
-        (gossip, cluster, dns): (
-            Option<GossipHandle>,
-            Option<watch::Receiver<viaduct_kubernetes::ClusterState>>,
-            watch::Receiver<Vec<IpAddr>>,
-        ),
+        initial: InitialState,
+        sources: Sources,
+        status: StatusHandle,
+        agent: AgentHandle,
         announcer: NodeAdvertiser,
-        (merged, mut compiled, elsewhere): (Arc<MergeResult>, ClusterCompiler, RemotePods),
-        hang_up: Signal,
     ) -> anyhow::Result<(Self, OrchestratorHandle)> {
+        let (desired, mut compiled) = (initial.desired, initial.compiled);
+        let (gossip, cluster, dns) = (sources.gossip, sources.cluster, sources.dns);
         let compile_thread = CompileThread::spawn().context("cannot start a thread")?;
         let cluster_state = cluster.as_ref().map(|it| it.borrow().clone());
         for problem in cluster_state.iter().flat_map(|it| &it.problems) {
             tracing::warn!("{problem}");
         }
-        let cluster_state = cluster_state.map(|it| elsewhere.merge_into(it));
+        let cluster_state = cluster_state.map(|it| initial.remote_pods.merge_into(it));
         let pod_gossip = gossip
             .as_ref()
             .filter(|_| !desired.config().has_api_servers());
@@ -140,7 +150,7 @@ impl Orchestrator {
             pods: compiled.pods(&desired, cluster_state.as_ref()),
             domains: compiled.domains.clone(),
             desired: Arc::new(desired),
-            merged,
+            merged: initial.merged,
             cluster: cluster_state,
             problem: None,
             unsaved: None,
@@ -162,7 +172,7 @@ impl Orchestrator {
             compiled,
             compile_thread,
             pods,
-            remote_pods: elsewhere,
+            remote_pods: initial.remote_pods,
             annotated_pods: PodSubset::default(),
             dns,
             dns_fallbacks: None,
@@ -170,7 +180,7 @@ impl Orchestrator {
             next_cluster_sync: Instant::now(),
             peers: Vec::new(),
             policies: None,
-            sighup: hang_up,
+            sighup: sources.hang_up,
             orphaned: HashMap::new(),
             restored,
             joined: None,

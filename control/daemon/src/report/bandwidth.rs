@@ -3,8 +3,8 @@
 use viaduct_model::{ObjectRef, Problem};
 
 use super::ReportView;
-use super::problem::NodeProblem;
 use crate::ipcache::PodLookup;
+use crate::problem::{NodeProblem, Subject};
 
 /// Returns the problems of those pods that have a Pod object, and those of the others.
 pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>) {
@@ -36,7 +36,11 @@ pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodePro
             ));
         } else {
             let text = format!("pod {} is {state}, because {cause}", port.name);
-            of_node.push(NodeProblem::minor("kernel", text, Some(fix.to_owned())));
+            of_node.push(NodeProblem::minor(
+                Subject::Kernel,
+                text,
+                Some(fix.to_owned()),
+            ));
         }
     }
     (of_objects, of_node)

@@ -4,7 +4,7 @@
 use std::fs;
 
 use super::ReportView;
-use super::problem::NodeProblem;
+use crate::problem::{NodeProblem, Subject};
 use crate::process::procfs::sum_column;
 
 /// The usage, in percent, at or above which the conntrack table counts as full. It is below 100
@@ -51,7 +51,7 @@ pub(super) fn quota_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
              its new connections are dropped"
         );
         NodeProblem::minor(
-            "kernel",
+            Subject::Kernel,
             text,
             ConntrackUsage::read().map(ConntrackUsage::fix),
         )

@@ -4,7 +4,7 @@ use viaduct_fib::PortId;
 use viaduct_router::{Router, WorkerHealth, WorkerLiveness};
 
 use super::ReportView;
-use super::problem::NodeProblem;
+use crate::problem::{NodeProblem, Subject};
 
 /// Returns the datapath's problems. The node is marked as not ready if a worker is unresponsive or
 /// dead, or if the agent is still waiting for its first routes. A full eBPF map does not make the
@@ -31,17 +31,21 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         .map(|(index, text)| {
             let fix = "restart the agent if it does not recover by itself (open connections survive), \
                  and send a bug report (viaduct bugreport)";
-            NodeProblem::serious("worker", text, Some(fix.to_owned()))
+            NodeProblem::serious(Subject::Worker, text, Some(fix.to_owned()))
                 .with_key(format!("worker {index}"))
         })
         .collect();
     if view.learning {
         let text = "the agent has just started, and no other node has responded yet".to_owned();
         let fix = "wait 10 seconds; `viaduct peers` shows which nodes respond";
-        all.push(NodeProblem::serious("gossip", text, Some(fix.to_owned())));
+        all.push(NodeProblem::serious(
+            Subject::Gossip,
+            text,
+            Some(fix.to_owned()),
+        ));
     }
     let maps = maps.into_iter().chain(without_sockets);
-    all.extend(maps.map(|text| NodeProblem::minor("worker", text, None)));
+    all.extend(maps.map(|text| NodeProblem::minor(Subject::Worker, text, None)));
     all
 }
 

@@ -4,9 +4,9 @@ use viaduct_api::encryption::SessionState;
 use viaduct_api::peers::Peers;
 
 use super::ReportView;
-use super::problem::{NodeProblem, summarize};
+use crate::problem::{NodeProblem, Subject, summarize};
 
-const SUBJECT: &str = "encryption";
+const SUBJECT: Subject = Subject::Encryption;
 
 /// Reports this node's faults, and the nodes with which encryption does not work.
 pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {

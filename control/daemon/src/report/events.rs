@@ -10,8 +10,8 @@ use viaduct_reconciler::sources::RejectedEntry;
 
 use super::ReportView;
 use super::objects::{local_pod_problems, object_problems};
-use super::problem::NodeProblem;
 use super::problems::{CLOSED_NODE_PORTS, describe_rejected_entry, is_of_node_object, problems};
+use crate::problem::NodeProblem;
 
 /// Returns the problems that this node publishes as Kubernetes Events. Problems in the
 /// communication between nodes are left out, because one failed node would otherwise cause an Event
@@ -35,16 +35,8 @@ pub(crate) fn event_problems(view: &ReportView<'_>) -> Vec<EventProblem> {
         is_of_node_object(view, it)
             && cluster.is_some_and(|cluster| reports_for(cluster, me, &it.node))
     });
-    // Only the node that allocates LoadBalancer addresses reports on Services.
-    let is_allocator = view.balancing.balanced.writer_rank == 0;
-    let lacking = view.balancing.lacking.iter().filter(|_| is_allocator);
-    let lacking = lacking.map(|(service, why)| EventProblem {
-        kind: EventReason::Address,
-        key: format!("{} {why}", service.name),
-        text: format!("the Service {why}"),
-        object: Some(service.clone()),
-    });
-    let mut all: Vec<_> = own.chain(entries.map(entry)).chain(lacking).collect();
+    let of_features = view.health.events.iter().cloned();
+    let mut all: Vec<_> = own.chain(entries.map(entry)).chain(of_features).collect();
     if cluster.is_some_and(|cluster| first_ready(cluster, None).is_none_or(|first| first == me)) {
         all.extend(object_problems(view).iter().map(EventProblem::from));
     } else {
@@ -63,10 +55,7 @@ pub(crate) fn not_ready(problems: &[EventProblem]) -> Option<String> {
 fn is_local_problem(problem: &NodeProblem) -> bool {
     problem.not_ready
         || problem.key.as_deref() == Some(CLOSED_NODE_PORTS)
-        || !matches!(
-            problem.subject,
-            "bgp" | "encryption" | "gossip" | "route" | "kubernetes" | "service" | "object"
-        )
+        || problem.subject.is_local()
 }
 
 fn entry(refused: &RejectedEntry) -> EventProblem {

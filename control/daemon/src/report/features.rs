@@ -7,12 +7,10 @@ use viaduct_router::TcRole;
 
 use crate::datapath::options::tc_role;
 
-/// Returns whether each optional feature is on.
+/// Returns whether each optional feature is on. Those in [`crate::features`] add themselves.
 pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
     let all = [
         ("af_xdp", config.af_xdp.enabled),
-        ("bgp", config.bgp.is_some()),
-        ("dns", config.dns.is_some()),
         ("dsr", config.forwarding == ForwardingMode::Dsr),
         ("encryption", config.encryption.is_some()),
         ("fast_node_ports", config.fast_node_ports),
@@ -23,7 +21,6 @@ pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
         ("ipfix", config.ipfix.is_some()),
         ("kernel_fallback", config.slow_path.enabled),
         ("kubernetes", config.kubernetes.is_some()),
-        ("load_balancer", config.load_balancer.is_some()),
         ("masquerade", config.slow_path.masquerade),
         ("memif", config.memif.enabled),
         ("metrics", config.metrics.is_some()),

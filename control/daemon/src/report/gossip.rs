@@ -11,8 +11,8 @@ use viaduct_gossip::{
     RejectedRecordStatus, StoreError, TrustError,
 };
 
-use super::problem::NodeProblem;
 use super::routes::rejection;
+use crate::problem::{NodeProblem, Subject};
 use crate::state::merge::MergeResult;
 
 /// How long a configured gossip peer can go without responding before a problem is reported.
@@ -181,7 +181,7 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
     let mut all: Vec<_> = port
         .map(|why| {
             let fix = "free the UDP port (ss -ulpn), or set gossip.port on all nodes; Viaduct tries again by itself";
-            NodeProblem::serious("gossip", why.clone(), Some(fix.to_owned()))
+            NodeProblem::serious(Subject::Gossip, why.clone(), Some(fix.to_owned()))
         })
         .collect();
     all.extend(own_record_problem(status));
@@ -199,14 +199,18 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
             status.me.address.ip(),
             one_way_peer.node
         );
-        all.push(NodeProblem::minor("gossip", text, Some(fix)));
+        all.push(NodeProblem::minor(Subject::Gossip, text, Some(fix)));
     }
     for (node, _) in &status.unrecorded {
         let text = format!(
             "{node} responds, but its routes do not arrive; large UDP packets may be dropped"
         );
         let fix = "look for a firewall between the nodes that drops fragments, or a link with a smaller MTU";
-        all.push(NodeProblem::minor("gossip", text, Some(fix.to_owned())));
+        all.push(NodeProblem::minor(
+            Subject::Gossip,
+            text,
+            Some(fix.to_owned()),
+        ));
     }
     let me = &status.me.name;
     let others = status.refused_records.iter();
@@ -235,7 +239,11 @@ fn old_version(nodes: &[OutdatedNode]) -> Option<NodeProblem> {
         names.join(", ")
     );
     let fix = "upgrade these nodes, or run `viaduct forget NODE` for one that is gone";
-    Some(NodeProblem::minor("gossip", text, Some(fix.to_owned())))
+    Some(NodeProblem::minor(
+        Subject::Gossip,
+        text,
+        Some(fix.to_owned()),
+    ))
 }
 
 /// Returns a problem if other nodes reject this node's gossip record.
@@ -267,10 +275,14 @@ fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
             "if this node was reinstalled, run `viaduct forget {me}` on {who}, or on any other \
              node"
         );
-        return Some(NodeProblem::serious("gossip", text, Some(fix)));
+        return Some(NodeProblem::serious(Subject::Gossip, text, Some(fix)));
     }
     let text = format!("this node's record is rejected by {who}: {why}");
-    Some(NodeProblem::serious("gossip", text, own_record_fix(why)))
+    Some(NodeProblem::serious(
+        Subject::Gossip,
+        text,
+        own_record_fix(why),
+    ))
 }
 
 /// Returns the suggested fix for the error `why`, with which this node's own gossip record was
@@ -321,7 +333,7 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
         "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]",
         peer.port
     );
-    let problem = NodeProblem::minor("gossip", text, Some(fix));
+    let problem = NodeProblem::minor(Subject::Gossip, text, Some(fix));
     Some(problem.with_key(host_and_port(peer)))
 }
 
@@ -334,5 +346,5 @@ fn rejected_record_problem(refused: &RejectedRecordStatus) -> NodeProblem {
     let forget =
         || format!("if that node was reinstalled, run `viaduct forget {node}` on any node");
     let fix = (*why == StoreError::Trust(TrustError::NotTheFirst)).then(forget);
-    NodeProblem::minor("gossip", text, fix)
+    NodeProblem::minor(Subject::Gossip, text, fix)
 }

@@ -4,7 +4,7 @@
 use viaduct_model::ObjectName;
 
 use super::ReportView;
-use super::problem::NodeProblem;
+use crate::problem::{NodeProblem, Subject};
 
 pub(super) fn problems(view: &ReportView<'_>) -> impl Iterator<Item = NodeProblem> {
     kube_proxy(view).into_iter().chain(needs_ethernet(view))
@@ -18,7 +18,7 @@ pub(super) fn unused_plugin(view: &ReportView<'_>) -> Option<NodeProblem> {
     let fix = "`kubectl describe pod` shows why. If the runtime cannot find the plugin, set the \
                chart values cni.binDir and cni.confDir to the directories that `crictl info` \
                shows; Debian's containerd uses /usr/lib/cni";
-    Some(NodeProblem::minor("pod", text, Some(fix.to_owned())).with_key("plugin".to_owned()))
+    Some(NodeProblem::minor(Subject::Pod, text, Some(fix.to_owned())).with_key("plugin".to_owned()))
 }
 
 /// Reports a kube-proxy pod that runs on this node although Viaduct proxies the Services.
@@ -39,7 +39,8 @@ fn kube_proxy(view: &ReportView<'_>) -> Option<NodeProblem> {
     let fix = "delete its DaemonSet. `kubeadm upgrade` installs it again unless the \
                ClusterConfiguration in the ConfigMap kubeadm-config has `proxy: {disabled: true}`";
     Some(
-        NodeProblem::minor("service", text, Some(fix.to_owned())).with_key("kube-proxy".to_owned()),
+        NodeProblem::minor(Subject::Service, text, Some(fix.to_owned()))
+            .with_key("kube-proxy".to_owned()),
     )
 }
 
@@ -54,5 +55,9 @@ fn needs_ethernet(view: &ReportView<'_>) -> Option<NodeProblem> {
         config.underlay.interface
     );
     let fix = "set `interface` in [underlay] to an Ethernet interface";
-    Some(NodeProblem::minor("underlay", text, Some(fix.to_owned())))
+    Some(NodeProblem::minor(
+        Subject::Underlay,
+        text,
+        Some(fix.to_owned()),
+    ))
 }

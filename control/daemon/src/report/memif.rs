@@ -7,9 +7,9 @@ use viaduct_model::Problem;
 use viaduct_reconciler::PortStatus;
 
 use super::ReportView;
-use super::problem::NodeProblem;
 use crate::ipcache::PodLookup;
 use crate::kubernetes::memif_annotation::{MemifProblem, Refusal};
+use crate::problem::{NodeProblem, Subject};
 
 /// The name and description of the drop reason for [`Memif::tap_drops`].
 pub(super) const TAP_FULL: (&str, &str) = (
@@ -89,7 +89,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>
                 } else {
                     let text = format!("pod {name} has no memif: {}", refusal.cause);
                     of_node.push(NodeProblem::minor(
-                        "pod",
+                        Subject::Pod,
                         text,
                         Some(refusal.fix.to_owned()),
                     ));

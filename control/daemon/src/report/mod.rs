@@ -5,7 +5,6 @@ mod age;
 mod bandwidth;
 mod conntrack;
 mod datapath_health;
-mod dns;
 mod drops;
 mod dsr;
 mod encryption;
@@ -16,7 +15,7 @@ mod gossip;
 mod history;
 mod installation;
 pub(crate) mod memif;
-pub(crate) mod metrics;
+mod metrics;
 mod nodes;
 mod objects;
 mod peers;
@@ -24,7 +23,6 @@ mod policy_check;
 mod policy_matrix;
 mod policy_why;
 mod ports;
-mod problem;
 mod problems;
 mod rates;
 pub(crate) mod route_origins;
@@ -57,7 +55,6 @@ pub(crate) use self::policy_matrix::matrix;
 pub use self::policy_why::explain_policy;
 pub(crate) use self::policy_why::pods_named;
 pub(crate) use self::ports::ports;
-pub(crate) use self::problem::NodeProblem;
 pub use self::rates::{
     AgentSnapshot, DirectionRate, DropRate, NodeRates, PeerRates, PodRates, TrafficRates,
     WorkerRates,
@@ -66,12 +63,11 @@ pub(crate) use self::routes::routes;
 pub use self::services::services;
 pub(crate) use self::status::status;
 pub(crate) use self::tables::TableSample;
-use crate::bgp::BgpStatus;
 use crate::datapath::counter_history::CounterHistory;
 use crate::datapath::shared_router::SharedRouter;
 use crate::encryption::EncryptionStatus;
+use crate::features::{FeatureStatus, Health};
 use crate::orchestrator::StateSnapshot;
-use crate::services::l2_announcer::L2AnnouncerStatus;
 
 /// A snapshot of the agent's state, from which reports are built.
 pub(crate) struct ReportView<'a> {
@@ -89,19 +85,15 @@ pub(crate) struct ReportView<'a> {
     pub(crate) page: Vec<String>,
     /// A pod that keeps waiting for an IP, if the runtime has never called the CNI plugin.
     pub(crate) overdue_pod: Option<viaduct_model::ObjectName>,
-    /// The state of domain rules, or `None` if no local pod has had any.
-    pub(crate) domains: Option<crate::domains::DomainStatus>,
-    /// The DNS server's status, or `None` if it is off.
-    pub(crate) dns: Option<viaduct_dns::DnsServerStatus>,
     /// The state of the encryption, or `None` if it is off.
     pub(crate) encryption: Option<Arc<EncryptionStatus>>,
     /// Whether the agent has just started and has not learned any routes yet.
     pub(crate) learning: bool,
     /// The recent history of the datapath's counters.
     pub(crate) recent: &'a CounterHistory,
-    /// The state of LoadBalancer address allocation and announcement.
-    pub(crate) balancing: Arc<L2AnnouncerStatus>,
-    pub(crate) bgp: BgpStatus,
+    pub(crate) features: Vec<Box<dyn FeatureStatus>>,
+    /// The problems of `features`.
+    pub(crate) health: Health,
     pub(crate) table_sample: Arc<TableSample>,
 }
 

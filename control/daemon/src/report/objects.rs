@@ -13,14 +13,14 @@ pub(crate) fn object_problems(view: &ReportView<'_>) -> Vec<Problem> {
     };
     let mut all = cluster_problems(view.config(), state);
     all.extend(view.state.assigned.problems.iter().cloned());
-    all.extend(view.balancing.problems.iter().cloned());
+    all.extend(view.health.objects.iter().cloned());
     all.extend(local_pod_problems(view));
     all
 }
 
 /// Returns those of the problems that only this node knows.
 pub(super) fn local_pod_problems(view: &ReportView<'_>) -> Vec<Problem> {
-    let problems = view.domains.iter().flat_map(|it| it.pod_problems.clone());
+    let problems = view.health.pods.iter().cloned();
     let problems = problems.chain(super::bandwidth::unshaped_pods(view).0);
     let with_uid = |mut problem: Problem| {
         let pod = view.state.pods.get(&problem.object.name);

@@ -9,7 +9,6 @@ use viaduct_reconciler::sources::{RejectedEntry, Source};
 use viaduct_reconciler::{PortState, RouteState};
 
 use super::objects::object_problems;
-use super::problem::{MAX_NAMED, NodeProblem, summarize};
 use super::tables::tables;
 use super::{ReportView, datapath_health, encryption, installation};
 use crate::cni::capacity_error;
@@ -17,6 +16,7 @@ use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
 use crate::kubernetes::node_ip;
 use crate::kubernetes::warnings::closed_node_ports;
+use crate::problem::{MAX_NAMED, NodeProblem, Subject, summarize};
 use crate::table_usage::TableUsage;
 
 /// The maximum number of problems that the node's status lists about Kubernetes objects. The log
@@ -39,7 +39,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let gossip_status = view.gossip.iter();
     all.extend(gossip_status.flat_map(|it| super::gossip::problems(it, named)));
     let recovered = view.state.desired.recovered();
-    all.extend(recovered.map(|(text, fix)| NodeProblem::minor("entry", text, Some(fix))));
+    all.extend(recovered.map(|(text, fix)| NodeProblem::minor(Subject::Entry, text, Some(fix))));
     all.extend(installation::problems(view));
     all.extend(pods(view));
     all.extend(full_networks(view));
@@ -48,25 +48,22 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(rejected_announcements(view));
     all.extend(node_ports(view));
     all.extend(encryption::problems(view));
-    all.extend(services(view));
-    let bgp = view.bgp.problems.iter();
-    all.extend(
-        bgp.map(|(text, fix)| NodeProblem::minor("bgp", text.clone(), fix.map(str::to_owned))),
-    );
+    // DNS problems are listed after those of the kernel and of Services, which can cause them.
+    let of_features = view.health.node.iter().cloned();
+    let (dns, others): (Vec<_>, Vec<_>) = of_features.partition(|it| it.subject == Subject::Dns);
+    all.extend(others);
     all.extend(kernel_fallback(view));
     all.extend(super::bandwidth::unshaped_pods(view).1);
     all.extend(super::memif::problems(view).1);
     all.extend(super::conntrack::quota_problems(view));
     all.extend(tables(view).into_iter().filter_map(TableUsage::problem));
     let services = view.services.iter();
-    all.extend(services.map(|text| NodeProblem::minor("service", text.clone(), None)));
-    let dns = view.dns.iter().flat_map(|dns| &dns.problems);
-    let dns = dns.chain(view.domains.iter().flat_map(|it| &it.problems));
-    all.extend(dns.map(|text| NodeProblem::minor("dns", text.clone(), None)));
+    all.extend(services.map(|text| NodeProblem::minor(Subject::Service, text.clone(), None)));
+    all.extend(dns);
     let metrics = view.metrics.iter();
-    all.extend(metrics.map(|text| NodeProblem::minor("metrics", text.clone(), None)));
+    all.extend(metrics.map(|text| NodeProblem::minor(Subject::Metrics, text.clone(), None)));
     let page = view.page.iter();
-    all.extend(page.map(|text| NodeProblem::minor("status_page", text.clone(), None)));
+    all.extend(page.map(|text| NodeProblem::minor(Subject::StatusPage, text.clone(), None)));
     // The plugin is installed only once the node is ready.
     if all.iter().all(|problem| !problem.not_ready) {
         all.extend(installation::unused_plugin(view));
@@ -80,13 +77,13 @@ fn underlay(view: &ReportView<'_>) -> Option<NodeProblem> {
     let why = view.agent.underlay_problem.as_ref()?;
     let text = format!("the underlay {name} cannot be used: {why}");
     let fix = view.agent.underlay_mend.clone();
-    Some(NodeProblem::serious("underlay", text, fix))
+    Some(NodeProblem::serious(Subject::Underlay, text, fix))
 }
 
 fn node_ip_mismatch(view: &ReportView<'_>) -> Option<NodeProblem> {
     let cluster = &view.state.cluster.as_ref()?.cluster;
     let (text, fix) = node_ip::mismatch(view.config(), cluster, &view.agent.underlay_addresses)?;
-    Some(NodeProblem::minor("underlay", text, Some(fix)))
+    Some(NodeProblem::minor(Subject::Underlay, text, Some(fix)))
 }
 
 fn kernel_fallback(view: &ReportView<'_>) -> Vec<NodeProblem> {
@@ -95,11 +92,11 @@ fn kernel_fallback(view: &ReportView<'_>) -> Vec<NodeProblem> {
     };
     let problem = |text: &String| {
         if fallback.not_ready.as_ref() != Some(text) {
-            return NodeProblem::minor("kernel", text.clone(), None);
+            return NodeProblem::minor(Subject::Kernel, text.clone(), None);
         }
         let fix = "check that the kernel supports nftables (nf_tables), and look for very large \
                    policies or Services; the agent keeps retrying";
-        NodeProblem::serious("kernel", text.clone(), Some(fix.to_owned()))
+        NodeProblem::serious(Subject::Kernel, text.clone(), Some(fix.to_owned()))
             .with_key("nftables".to_owned())
     };
     fallback.problems.iter().map(problem).collect()
@@ -117,10 +114,12 @@ fn state_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
             let (what, why) = (&refused.what, &refused.why);
             let fix = refused.mend.clone();
             match refused.source {
-                Source::Gossip => NodeProblem::serious("prefix", format!("{what}: {why}"), fix),
+                Source::Gossip => {
+                    NodeProblem::serious(Subject::Prefix, format!("{what}: {why}"), fix)
+                }
                 source => {
                     let text = format!("{what}, requested by {source}, is not used: {why}");
-                    NodeProblem::minor("entry", text, fix)
+                    NodeProblem::minor(Subject::Entry, text, fix)
                 }
             }
         })
@@ -130,13 +129,13 @@ fn state_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
             "pods and routes added by command could not be saved and will be lost at the next restart: {why}"
         );
         let fix = "free disk space, and make the directory writable; Viaduct retries every second";
-        NodeProblem::minor("entry", text, Some(fix.to_owned()))
+        NodeProblem::minor(Subject::Entry, text, Some(fix.to_owned()))
     }));
     all.extend(state.problem.iter().map(|why| {
         let text = format!("updates from other nodes are not being applied: {why}");
         let fix = "Viaduct tries again by itself; if this lasts, restart it (open connections survive), and send a \
                     bug report (viaduct bugreport)";
-        NodeProblem::serious("gossip", text, Some(fix.to_owned()))
+        NodeProblem::serious(Subject::Gossip, text, Some(fix.to_owned()))
     }));
     all
 }
@@ -162,24 +161,34 @@ fn cluster(view: &ReportView<'_>) -> Vec<NodeProblem> {
             "no Kubernetes API server has responded for {ago} s; Viaduct continues with the last \
              known state"
         );
-        NodeProblem::minor("kubernetes", text, Some(fix.clone())).with_key("silent".to_owned())
+        NodeProblem::minor(Subject::Kubernetes, text, Some(fix.clone()))
+            .with_key("silent".to_owned())
     });
     let source = view.state.cluster.iter().flat_map(|it| &it.problems);
     let mut all: Vec<_> = source
-        .map(|text| NodeProblem::minor("kubernetes", text.clone(), Some(fix.clone())))
+        .map(|text| NodeProblem::minor(Subject::Kubernetes, text.clone(), Some(fix.clone())))
         .chain(stale)
         .collect();
     let refused = view.state.merged.refused.iter();
     let objects = refused.filter(|it| is_of_node_object(view, it));
-    let objects = objects
-        .map(|it| NodeProblem::minor("kubernetes", describe_rejected_entry(it), it.mend.clone()));
+    let objects = objects.map(|it| {
+        NodeProblem::minor(
+            Subject::Kubernetes,
+            describe_rejected_entry(it),
+            it.mend.clone(),
+        )
+    });
     let objects: Vec<_> = objects.collect();
     let more = objects.len().saturating_sub(MAX_NAMED);
     all.extend(objects.into_iter().take(MAX_NAMED));
     if more > 0 {
         let text = format!("{more} more entries of Node objects are not used");
         let fix = "`viaduct peers` lists them, with fixes";
-        all.push(NodeProblem::minor("kubernetes", text, Some(fix.to_owned())));
+        all.push(NodeProblem::minor(
+            Subject::Kubernetes,
+            text,
+            Some(fix.to_owned()),
+        ));
     }
     all
 }
@@ -190,7 +199,7 @@ fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
     if config.has_api_servers() && !view.state.cluster.as_ref()?.synced {
         let text = "pods are isolated until Cilium's policies have been listed".to_owned();
         let fix = Some(API_SERVERS.to_owned());
-        return Some(NodeProblem::serious("kubernetes", text, fix));
+        return Some(NodeProblem::serious(Subject::Kubernetes, text, fix));
     }
     let prefixes = &config.networks.first()?.pod_prefixes;
     let pods = view.state.merged.wanted.ports.iter();
@@ -203,7 +212,7 @@ fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
          policies need for SNAT"
     );
     let fix = "give the pod another address".to_owned();
-    Some(NodeProblem::minor("entry", text, Some(fix)))
+    Some(NodeProblem::minor(Subject::Entry, text, Some(fix)))
 }
 
 fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
@@ -217,7 +226,7 @@ fn objects(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let fix = "the agent's log lists all of them";
         NodeProblem {
             effect: is_warning(&all[LISTED_OBJECTS]).then(|| all[LISTED_OBJECTS].effect.clone()),
-            ..NodeProblem::minor("object", text, Some(fix.to_owned()))
+            ..NodeProblem::minor(Subject::Object, text, Some(fix.to_owned()))
         }
     });
     let listed = all.into_iter().take(LISTED_OBJECTS);
@@ -259,7 +268,7 @@ fn rejected_announcements(view: &ReportView<'_>) -> Option<NodeProblem> {
     });
     let peers = nodes.keys().filter(|it| *it != me).count();
     summarize(
-        "route",
+        Subject::Route,
         "peers announce routes that are rejected",
         peers,
         failures,
@@ -270,7 +279,10 @@ fn node_ports(view: &ReportView<'_>) -> Option<NodeProblem> {
     let frontends = view.state.services.as_ref()?.iter();
     let open = frontends.filter(|it| it.1.node_port).map(|it| it.0.address);
     let (text, fix) = closed_node_ports(view.config(), view.state.cluster.as_ref()?, open)?;
-    Some(NodeProblem::minor("service", text, Some(fix)).with_key(CLOSED_NODE_PORTS.to_owned()))
+    Some(
+        NodeProblem::minor(Subject::Service, text, Some(fix))
+            .with_key(CLOSED_NODE_PORTS.to_owned()),
+    )
 }
 
 /// Reports that another node has the same name as this one.
@@ -281,7 +293,11 @@ fn duplicate_name(gossip: &GossipStatus) -> Option<NodeProblem> {
         other.address
     );
     let fix = "give one of them another name (`name` in [node]), and restart it";
-    Some(NodeProblem::serious("gossip", text, Some(fix.to_owned())))
+    Some(NodeProblem::serious(
+        Subject::Gossip,
+        text,
+        Some(fix.to_owned()),
+    ))
 }
 
 fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
@@ -297,7 +313,7 @@ fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
         }
     });
     summarize(
-        "pod",
+        Subject::Pod,
         "pods are not connected to Viaduct",
         ports.len(),
         down,
@@ -319,7 +335,7 @@ fn full_networks(view: &ReportView<'_>) -> Vec<NodeProblem> {
             network.name
         );
         let fix = "stop containers, or raise this node's limits (`pod_prefixes`, `workers.max_pods`); the kubelet's `maxPods` must not be higher";
-        Some(NodeProblem::minor("pod", text, Some(fix.to_owned())).with_key(format!("full {index}")))
+        Some(NodeProblem::minor(Subject::Pod, text, Some(fix.to_owned())).with_key(format!("full {index}")))
     });
     full.collect()
 }
@@ -337,7 +353,7 @@ fn routes(view: &ReportView<'_>) -> Option<NodeProblem> {
             Some((text, fix.clone()))
         }
     });
-    summarize("route", "routes cannot be used", routes.len(), down)
+    summarize(Subject::Route, "routes cannot be used", routes.len(), down)
 }
 
 /// Reports the routes that have a resolved next hop but also have a warning, for example that their
@@ -354,22 +370,5 @@ fn route_warnings(view: &ReportView<'_>) -> Option<NodeProblem> {
         RouteState::Unresolved { .. } => None,
     });
     let what = "routes cannot forward all packets";
-    summarize("route", what, routes.len(), warnings)
-}
-
-/// Reports LoadBalancer Services that lack an address, and failures to announce addresses.
-fn services(view: &ReportView<'_>) -> Vec<NodeProblem> {
-    let balancing = &view.balancing;
-    let lacking = balancing.lacking.iter();
-    let fix = "add addresses to a pool in [load_balancer], or change what the Service requests";
-    let lacking = lacking.map(|(service, why)| {
-        let text = format!("{} {why}", service.name);
-        (text, fix.to_owned())
-    });
-    let all = balancing.services + balancing.lacking.len();
-    let what = "LoadBalancer Services lack an address";
-    let lacking = summarize("service", what, all, lacking);
-    let faults = balancing.faults.iter();
-    let faults = faults.map(|text| NodeProblem::minor("underlay", text.clone(), None));
-    lacking.into_iter().chain(faults).collect()
+    summarize(Subject::Route, what, routes.len(), warnings)
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use viaduct_api::problem::Problem;
 use viaduct_api::status::{
-    AfXdp, BpfVerdicts, KernelFallback, LoadBalancer, Network, PodPrefix, RecentTraffic,
-    ServiceCounts, Status, Underlay, WithheldIp, Worker, WorkerState,
+    AfXdp, BpfVerdicts, KernelFallback, Network, PodPrefix, RecentTraffic, ServiceCounts, Status,
+    Underlay, Worker, WorkerState,
 };
 use viaduct_fib::PortId;
 use viaduct_model::NotEnforced;
@@ -14,7 +14,6 @@ use viaduct_process::version;
 use viaduct_reconciler::{AgentStatus, FallbackStatus, PortState, RouteState};
 use viaduct_router::{BpfVerdictCounts, Router, WorkerLiveness};
 
-use super::dns::dns;
 use super::drops::counts;
 use super::features::features;
 use super::ports::device;
@@ -23,7 +22,6 @@ use super::routes::count_native;
 use super::{ReportView, nodes};
 use crate::cni::prefix_usage;
 use crate::datapath::counter_history::CounterSample;
-use crate::load_balancer::attraction::Attraction;
 use crate::process::procfs::worker_stats;
 
 pub(crate) fn status(view: &ReportView<'_>) -> Status {
@@ -39,7 +37,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
     let enforced = view.state.cluster.as_ref().filter(|_| config.policies);
     let pods = agent.ports.iter();
     let isolated = pods.filter(|port| matches!(port.state, PortState::Kernel { .. }));
-    Status {
+    let mut status = Status {
         node: config.node.name.clone(),
         configuration: config.file.display().to_string(),
         version: version::VERSION.to_owned(),
@@ -81,39 +79,14 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         rejected: view.state.merged.rejected_count(),
         kernel_fallback: agent.slow_path.as_ref().map(kernel_fallback),
         encryption: view.encryption.as_ref().map(|it| it.summary.clone()),
-        dns: view.dns.as_ref().map(dns),
-        bgp: config.bgp.is_some().then(|| view.bgp.sessions.clone()),
-        load_balancer: config.load_balancer.is_some().then(|| LoadBalancer {
-            services: view.balancing.services,
-            announced: view.balancing.announced.iter().copied().collect(),
-            withheld: withheld(view),
-        }),
+        dns: None,
+        bgp: None,
+        load_balancer: None,
+    };
+    for feature in &view.features {
+        feature.describe(config, &mut status);
     }
-}
-
-fn withheld(view: &ReportView<'_>) -> Vec<WithheldIp> {
-    let obstacle = view.bgp.obstacles();
-    let all = view.balancing.unannounced.iter();
-    let all = all.filter(|(ip, _)| !view.balancing.announced.contains(*ip));
-    all.filter_map(|(&address, it)| {
-        let by_bgp = view
-            .config()
-            .bgp
-            .as_ref()
-            .map(|_| (it.by_bgp, obstacle(address)));
-        let (last_resort, reason) = match by_bgp {
-            None => (false, it.reason.as_str()),
-            Some((Attraction::Withdrawn(why), _) | (_, Some(why))) => (false, why),
-            Some((Attraction::LastResort(why), None)) => (true, why),
-            Some((Attraction::Preferred, None)) => return None,
-        };
-        Some(WithheldIp {
-            address,
-            last_resort,
-            reason: reason.to_owned(),
-        })
-    })
-    .collect()
+    status
 }
 
 fn af_xdp(view: &ReportView<'_>, router: &Router) -> Option<AfXdp> {

@@ -6,16 +6,16 @@
 use std::net::IpAddr;
 
 use tokio::task::spawn_blocking;
-use viaduct_dns::CacheStats;
 use viaduct_netlink::heaviest_conntrack_client;
 use viaduct_nftables::query::dynamic_sets;
 use viaduct_policy::ruleset::UNTRACKED_FLOWS;
 use viaduct_reconciler::AgentStatus;
 use viaduct_router::MapGauge;
 
-use super::{ConntrackUsage, NodeProblem, ReportView};
+use super::{ConntrackUsage, ReportView};
 use crate::flows::FlowsHandle;
 use crate::ipcache::PodLookup;
+use crate::problem::{NodeProblem, Subject};
 use crate::table_usage::{Advice, TableUsage};
 
 /// The usage at which a table counts as full. Expiry and eviction keep it just below its capacity.
@@ -44,7 +44,7 @@ impl TableUsage {
         let (entries, capacity) = (self.entries, self.capacity);
         let text =
             format!("the {title} is full ({entries} of {capacity} entries{heaviest}): {effect}");
-        Some(NodeProblem::minor("kernel", text, Some(fix)).with_key(self.name))
+        Some(NodeProblem::minor(Subject::Kernel, text, Some(fix)).with_key(self.name))
     }
 }
 
@@ -105,9 +105,7 @@ pub(super) fn tables(view: &ReportView<'_>) -> Vec<TableUsage> {
     all.extend(conntrack(view));
     all.extend(MapGauge::all().iter().map(|it| bpf_map(it)));
     all.extend_from_slice(&view.table_sample.tables);
-    all.extend(view.domains.iter().flat_map(|it| it.tables.clone()));
-    let cached = view.dns.as_ref().map(|it| it.cache.entries);
-    all.extend(cached.map(|it| TableUsage::new("dns_cache", it, CacheStats::CAPACITY)));
+    all.extend_from_slice(&view.health.tables);
     all
 }
 

@@ -24,6 +24,19 @@ use crate::state::local_pods;
 use crate::state::merge::MergeResult;
 use crate::state::remote_pods::RemotePods;
 
+/// The gossip records and the cluster's objects that are known at startup.
+#[derive(Clone, Copy)]
+pub(super) struct CachedSources<'a> {
+    gossip: Option<&'a Gossip>,
+    state: Option<&'a ClusterState>,
+}
+
+impl<'a> CachedSources<'a> {
+    pub(super) fn new(gossip: Option<&'a Gossip>, state: Option<&'a ClusterState>) -> Self {
+        Self { gossip, state }
+    }
+}
+
 /// Fills in the parts of the configuration that come from the cluster. If there is no cached copy
 /// of the cluster's objects, this function first waits for the API servers. Otherwise the agent
 /// would start with an empty state, and would overwrite the Services and policies that still work
@@ -87,7 +100,7 @@ pub(super) fn initial_merge(
     options: &mut AgentOptions,
     desired: &DesiredState,
     addresses: UnderlayAddresses,
-    (gossip, state): (Option<&Gossip>, Option<&ClusterState>),
+    CachedSources { gossip, state }: CachedSources<'_>,
 ) -> MergeResult {
     // Gossip has loaded its cached records, so routes are known before any peer responds.
     let nodes = gossip.map(|gossip| gossip.handle().nodes());
@@ -120,7 +133,7 @@ pub(super) fn initial_plan_inputs(
     options: &AgentOptions,
     desired: &DesiredState,
     merged: &Arc<MergeResult>,
-    (gossip, state): (Option<&Gossip>, Option<&ClusterState>),
+    CachedSources { gossip, state }: CachedSources<'_>,
 ) -> PlanInputs {
     let ruleset = options
         .fallback
@@ -171,7 +184,7 @@ pub(super) fn initial_remote_pods(
 pub(super) fn initial_compile(
     options: &mut AgentOptions,
     desired: &DesiredState,
-    (gossip, state): (Option<&Gossip>, Option<&ClusterState>),
+    CachedSources { gossip, state }: CachedSources<'_>,
     own_dns: &[IpAddr],
     domains: &Arc<DomainPolicies>,
 ) -> ClusterCompiler {

@@ -24,13 +24,13 @@ use viaduct_gossip::{Gossip, GossipHandle};
 use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
 use viaduct_process::{http, rlimits};
-use viaduct_reconciler::{Agent, StatusHandle, has_fallback, preview};
+use viaduct_reconciler::{Agent, AgentHandle, StatusHandle, has_fallback, preview};
 use viaduct_router::{Router, attached_program_ids, trim_heap};
 
 use self::datapath::{data_plane, finish_takeover, install_steering_filters, record_pin_ownership};
 use self::initial_state::{
-    await_cluster, initial_compile, initial_merge, initial_plan_inputs, initial_remote_pods,
-    recover, start_encryption, start_gossip,
+    CachedSources, await_cluster, initial_compile, initial_merge, initial_plan_inputs,
+    initial_remote_pods, recover, start_encryption, start_gossip,
 };
 use self::shutdown::{
     abort_startup, announce_exit, apply_exit_policy, await_exit, end_resumed_sessions, exit_result,
@@ -43,19 +43,18 @@ use crate::datapath::options::{agent_options, router_options};
 use crate::datapath::shared_router::SharedRouter;
 use crate::domains::DomainPolicies;
 use crate::encryption::EncryptionManager;
+use crate::features::{self, Features};
 use crate::gossip::announcer::NodeAdvertiser;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd::SystemdNotifier;
 use crate::kubernetes::cluster::{self, ClusterWatch};
-use crate::load_balancer::attraction::Departure;
-use crate::orchestrator::{Orchestrator, OrchestratorHandle};
+use crate::orchestrator::{InitialState, Orchestrator, OrchestratorHandle, Sources};
 use crate::preflight;
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::locks::{NamespaceLock, is_running, lock, remove_runtime_files};
 use crate::process::{panics, runtime};
 use crate::report::not_ready;
-use crate::services::l2_announcer::{self, L2AnnouncerStatus};
 use crate::services::maps::ServiceMaps;
 use crate::services::{nat_offload, node_ports};
 use crate::util::problem_list::ProblemList;
@@ -81,13 +80,13 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         fail_on_fatal(&preflight::findings(config, running))?;
         // Without the file, the namespace lock still excludes a second agent.
         let _lock = unless_full(lock(&config.runtime, node))?;
-        let startup = StartupNote::new(&config.runtime.directory, node);
+        let note = StartupNote::new(&config.runtime.directory, node);
         let mut cluster = cluster::start(config)?;
         let bgp = BgpManager::load(config);
         let complete = async {
             let mut whole = match &mut cluster {
                 None => config.clone(),
-                Some(cluster) => await_cluster(cluster, config, &startup, &bgp).await?,
+                Some(cluster) => await_cluster(cluster, config, &note, &bgp).await?,
             };
             cluster::adopt_vtep_macs(&mut whole).await?;
             Ok(whole)
@@ -97,13 +96,14 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
             end_resumed_sessions(config, &bgp).await;
             return completed.map(drop);
         };
-        let result = Box::pin(serve(
-            &whole,
-            (cluster, install_cni, startup, bgp.clone()),
-            &mut stop,
+        let startup = Startup {
+            cluster,
+            install_cni,
+            note,
+            bgp: bgp.clone(),
             hang_up,
-        ))
-        .await;
+        };
+        let result = Box::pin(serve(&whole, startup, &mut stop)).await;
         if result.is_err() {
             end_resumed_sessions(config, &bgp).await;
         }
@@ -169,11 +169,25 @@ fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The parts of the agent that exist before its configuration is complete.
+struct Startup {
+    cluster: Option<ClusterWatch>,
+    install_cni: bool,
+    note: StartupNote,
+    bgp: BgpManager,
+    hang_up: Signal,
+}
+
 async fn serve(
     config: &Config,
-    (cluster, install_cni, note, bgp): (Option<ClusterWatch>, bool, StartupNote, BgpManager),
+    Startup {
+        cluster,
+        install_cni,
+        note,
+        bgp,
+        hang_up,
+    }: Startup,
     stop: &mut ShutdownSignals,
-    hang_up: Signal,
 ) -> anyhow::Result<()> {
     panics::install_hook();
     let _namespace = NamespaceLock::take(&config.node.name)?;
@@ -188,14 +202,14 @@ async fn serve(
 
     let (services, (publisher, readers)) = (ServiceMaps::new(config), FibPublisher::new());
     let router = start_router(config, &readers)?;
-    let sources = (gossip.as_ref(), cluster_state.as_ref());
+    let sources = CachedSources::new(gossip.as_ref(), cluster_state.as_ref());
     let merged = Arc::new(initial_merge(&mut options, &desired, addresses, sources));
     let remote_pods = initial_remote_pods(config, gossip.as_ref(), &merged);
     let cluster_state = cluster_state.map(|it| remote_pods.merge_into(it));
     let cluster_states = cluster.as_ref().map(|it| it.states.clone());
     let dns = dns::start(config, &kernel, cluster_states.clone()).await?;
     let dns_addresses = dns::serving_addresses(dns.as_deref());
-    let sources = (gossip.as_ref(), cluster_state.as_ref());
+    let sources = CachedSources::new(gossip.as_ref(), cluster_state.as_ref());
     let domains = DomainPolicies::new(config, dns.clone());
     let own_dns = dns_addresses.borrow().clone();
     let compiled = initial_compile(&mut options, &desired, sources, &own_dns, &domains);
@@ -212,24 +226,29 @@ async fn serve(
     let started = unless_stopped(stop, Box::pin(starting)).await;
     let Ok(Some(agent)) = started else {
         end_resumed_sessions(config, &bgp).await;
-        let parts = (router, &encryption);
-        return abort_startup(config, &kernel, parts, had_fallback, started.err()).await;
+        let error = started.err();
+        return abort_startup(config, &kernel, router, &encryption, had_fallback, error).await;
     };
     encryption.confine_vxlan_devices(&agent.status().get());
-    let control = (agent.status(), agent.handle());
     let handle = gossip.as_ref().map(Gossip::handle);
-    let others = (handle.clone(), cluster_states, dns_addresses);
-    let found = (merged, compiled, remote_pods);
+    let initial = InitialState {
+        desired,
+        merged,
+        compiled,
+        remote_pods,
+    };
+    let sources = Sources {
+        gossip: handle.clone(),
+        cluster: cluster_states,
+        dns: dns_addresses,
+        hang_up,
+    };
     let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.advertisements());
     let (mut orchestrator, changes) =
-        Orchestrator::new(desired, control.clone(), others, announcer, found, hang_up)?;
-    let (report, balancing) = watch::channel(Arc::new(L2AnnouncerStatus::default()));
-    let (departures, departure) = watch::channel(None);
-    let watched = (changes.states(), departure.clone(), services.clone());
-    let balancer = l2_announcer::run(handle.clone(), watched, control.clone(), report);
+        Orchestrator::new(initial, sources, agent.status(), agent.handle(), announcer)?;
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
-    let nodes = handle.as_ref().map(GossipHandle::nodes);
-    let encrypting = encryption.run(changes.states(), nodes, control, &kernel);
+    let (states, nodes) = (changes.states(), handle.as_ref().map(GossipHandle::nodes));
+    let encrypting = encryption.run(states, nodes, agent.status(), agent.handle(), &kernel);
     let handler = ControlHandler {
         containers: CniHandler::new(changes.clone(), agent.status(), router.clone()),
         router: router.clone(),
@@ -238,16 +257,14 @@ async fn serve(
         gossip: handle,
         services: services.clone(),
         encryption: encryption.clone(),
-        bgp,
+        features: Features::new(bgp, dns.clone(), Arc::clone(&domains)),
         health: ProblemList::default(),
         metrics: ProblemList::default(),
         page: ProblemList::default(),
         contact: cluster.as_ref().and_then(|it| it.contact.clone()),
         heartbeat: ControlHeartbeat::default(),
-        dns: dns.clone(),
         started: Instant::now(),
         history: Arc::default(),
-        balancing,
         tables: readers,
         table_sample: watch::Sender::default(),
         flows: flow_thread.as_ref().map(flows::FlowThread::flows),
@@ -258,23 +275,20 @@ async fn serve(
 
     let mut failure = None;
     let node_status = report_node_status(cluster, config, handler.clone(), install_cni);
+    let background = background_tasks(config, &handler, &supervisor, &kernel, agent.handle());
     let stop = async {
         failure = await_exit(stop, &router, node_status, encrypting).await;
-        announce_exit(&handler, &supervisor, &departures, failure.is_some()).await;
-        tokio::join!(dns::fail_over(dns.as_deref()), domains.fail_over());
+        announce_exit(&handler, &supervisor, failure.is_some()).await;
     };
     // Of these tasks, only the reconciler ever returns.
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
         never = orchestrator.run() => match never {},
-        never = background_tasks(config, &handler, &supervisor, departure) => match never {},
-        never = domains.maintain(&router) => match never {},
-        never = balancer => match never {},
+        never = background => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
-        never = async { match &dns { Some(dns) => dns.maintain(&kernel).await, None => pending().await } } => match never {},
         never = async { match gossip { Some(gossip) => gossip.run().await, None => pending().await } } => match never {},
     };
-    apply_exit_policy(config, &kernel, &router, (&services, &encryption)).await;
+    apply_exit_policy(config, &kernel, &handler).await;
     drop(plane);
     exit_result(failure)
 }
@@ -320,13 +334,14 @@ fn start_flow_thread(
     thread.transpose()
 }
 
-/// Runs the control thread's background tasks: the Services' BPF maps, BGP routes, counter
+/// Runs the control thread's background tasks: the features, the Services' BPF maps, counter
 /// sampling, problem logging, the heartbeat and the systemd watchdog.
 async fn background_tasks(
     config: &Config,
     handler: &ControlHandler,
     supervisor: &SystemdNotifier,
-    departure: watch::Receiver<Option<Departure>>,
+    kernel: &Kernel,
+    reconciler: AgentHandle,
 ) -> Infallible {
     let states = handler.orchestrator.states();
     let is_ready = async || {
@@ -334,8 +349,18 @@ async fn background_tasks(
         handler.services.await_frontends(services.as_deref()).await
             && not_ready(&handler.troubles().await).is_none()
     };
+    let context = features::Context {
+        states: states.clone(),
+        status: &handler.agent,
+        reconciler: &reconciler,
+        gossip: handler.gossip.as_ref(),
+        kernel,
+        router: &handler.router,
+        services: &handler.services,
+        is_ready: &|| Box::pin(is_ready()),
+    };
     tokio::select! {
-        never = handler.bgp.run(states.clone(), handler.agent.clone(), departure, is_ready) => never,
+        never = handler.features.run(&context) => never,
         never = nat_offload::run(handler.router.clone()) => never,
         never = node_ports::run(handler.router.clone(), config) => never,
         never = handler.services.run(&handler.router, states, &handler.agent) => never,

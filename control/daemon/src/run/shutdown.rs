@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use tokio::sync::watch;
 use tokio::time::timeout;
 use viaduct_config::{Config, OnExit};
 use viaduct_netlink::Kernel;
@@ -16,12 +15,10 @@ use crate::bgp::BgpManager;
 use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::current_netns;
 use crate::datapath::shared_router::SharedRouter;
-use crate::dns;
 use crate::encryption::EncryptionManager;
 use crate::health::systemd::SystemdNotifier;
 use crate::load_balancer::attraction::{Departure, is_drained};
 use crate::process::panics;
-use crate::services::maps::ServiceMaps;
 use crate::state::checkpoint::Checkpoint;
 
 /// The timeout for cleaning up after an interrupted startup.
@@ -30,15 +27,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between checks for threads that have panicked.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long routers and other nodes get to take over the load-balancer IPs.
-const HANDOVER_TIME: Duration = Duration::from_millis(500);
-
-/// Announces the exit. Unless the agent only restarts, moves the load balancer's traffic to other
-/// nodes.
+/// Announces the exit, and stops the features. Unless the agent only restarts, they move their
+/// traffic to other nodes.
 pub(super) async fn announce_exit(
     handler: &ControlHandler,
     supervisor: &SystemdNotifier,
-    departures: &watch::Sender<Option<Departure>>,
     has_failed: bool,
 ) {
     supervisor.notify("STOPPING=1");
@@ -54,12 +47,7 @@ pub(super) async fn announce_exit(
     } else {
         (!has_failed && node.is_some_and(|it| is_drained(it))).then_some(Departure::Possible)
     };
-    if departure.is_some() && config.load_balancer.is_some() {
-        tracing::info!("handing the load-balancer IPs over to other nodes");
-        departures.send_replace(departure);
-        tokio::time::sleep(HANDOVER_TIME).await;
-    }
-    handler.bgp.prepare_exit(config, departure).await;
+    handler.features.stop(config, departure).await;
 }
 
 /// Prepares the BGP sessions for an exit during startup.
@@ -100,20 +88,16 @@ pub(super) fn exit_result(failure: Option<String>) -> anyhow::Result<()> {
 
 /// Removes the eBPF programs, or leaves them running without the agent, depending on the `on_exit`
 /// setting in the configuration.
-pub(super) async fn apply_exit_policy(
-    config: &Config,
-    kernel: &Kernel,
-    router: &SharedRouter,
-    (services, encryption): (&ServiceMaps, &EncryptionManager),
-) {
+pub(super) async fn apply_exit_policy(config: &Config, kernel: &Kernel, handler: &ControlHandler) {
+    let (router, encryption) = (&handler.router, &handler.encryption);
     encryption.hand_over();
     router.lock().revoke_native_paths();
     match config.slow_path.on_exit {
         OnExit::Remove => {
             Checkpoint::new(&config.runtime, &config.node.name).remove_mirror();
             router.lock().programs.detach_all();
-            services.remove();
-            dns::remove(kernel).await;
+            handler.services.remove();
+            handler.features.remove(kernel).await;
             // A VXLAN device that could not be removed must not send plaintext.
             if has_fallback(kernel).await.is_ok_and(|it| !it) {
                 encryption.remove();
@@ -134,7 +118,8 @@ pub(super) async fn apply_exit_policy(
 pub(super) async fn abort_startup(
     config: &Config,
     kernel: &Kernel,
-    (router, encryption): (SharedRouter, &EncryptionManager),
+    router: SharedRouter,
+    encryption: &EncryptionManager,
     had_fallback: bool,
     error: Option<anyhow::Error>,
 ) -> anyhow::Result<()> {

@@ -24,9 +24,17 @@ const HOP_LIMIT: u8 = 64;
 pub(super) struct DsrState {
     pub(super) loaded: Option<DsrBalancer>,
     backoff: LoadBackoff,
-    /// The routes, underlay addresses and MTUs from which `nodes` is derived.
-    inputs: (Vec<RouteOptions>, Vec<IpAddr>, u16, NarrowPaths),
+    inputs: TunnelInputs,
     nodes: Arc<BackendNodes>,
+}
+
+/// The routes, underlay addresses and MTUs from which the tunnels are derived.
+#[derive(Default)]
+struct TunnelInputs {
+    routes: Vec<RouteOptions>,
+    own: Vec<IpAddr>,
+    mtu: u16,
+    paths: NarrowPaths,
 }
 
 impl DsrState {
@@ -49,8 +57,13 @@ impl DsrState {
         let own = &agent.underlay_addresses;
         let routes = &state.merged.wanted.routes;
         let (known, paths) = (&self.inputs, &agent.narrow_paths);
-        if (&known.0, &known.1, known.2, &known.3) != (routes, own, mtu, paths) {
-            self.inputs = (routes.clone(), own.clone(), mtu, Arc::clone(paths));
+        if (&known.routes, &known.own, known.mtu, &known.paths) != (routes, own, mtu, paths) {
+            self.inputs = TunnelInputs {
+                routes: routes.clone(),
+                own: own.clone(),
+                mtu,
+                paths: Arc::clone(paths),
+            };
             self.nodes = Arc::new(backend_nodes(network, &self.inputs));
         }
         let options = DsrOptions {
@@ -77,17 +90,15 @@ impl DsrState {
     }
 }
 
-fn backend_nodes(
-    network: &NetworkOptions,
-    (routes, own, mtu, paths): &(Vec<RouteOptions>, Vec<IpAddr>, u16, NarrowPaths),
-) -> BackendNodes {
+fn backend_nodes(network: &NetworkOptions, inputs: &TunnelInputs) -> BackendNodes {
+    let (mtu, paths) = (inputs.mtu, &inputs.paths);
     let mut nodes = BackendNodes::default();
-    for route in routes.iter().filter(|route| route.network == 0) {
+    for route in inputs.routes.iter().filter(|route| route.network == 0) {
         let like = |it: &&IpAddr| it.is_ipv4() == route.vtep.is_ipv4();
-        let Some(source) = own.iter().find(like) else {
+        let Some(source) = inputs.own.iter().find(like) else {
             continue;
         };
-        let headers = mtu - overlay_mtu((*mtu).into(), *source);
+        let headers = mtu - overlay_mtu(mtu.into(), *source);
         let tunnel = Tunnel::new(&TunnelParams {
             // The kernel fills in the outer MACs.
             outer_source_mac: MacAddr([0; 6]),
@@ -103,7 +114,7 @@ fn backend_nodes(
             inner_destination_mac: DSR_MAC,
             hop_limit: HOP_LIMIT,
             dscp: network.dscp,
-            mtu: paths.get(&route.vtep).map_or(*mtu, |it| it + headers),
+            mtu: paths.get(&route.vtep).map_or(mtu, |it| it + headers),
         });
         let hosts = route.ips().in_cluster().map(ipnet::IpNet::from);
         nodes.add(

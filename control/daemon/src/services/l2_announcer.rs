@@ -69,20 +69,33 @@ pub(crate) struct L2AnnouncerStatus {
     pub(crate) balanced: LbStatusUpdates,
 }
 
+impl L2AnnouncerStatus {
+    /// Returns the unannounced IPs, except those that this node has adopted from another.
+    pub(crate) fn withheld(&self) -> impl Iterator<Item = (&IpAddr, &Unannounced)> {
+        let all = self.unannounced.iter();
+        all.filter(|(ip, _)| !self.announced.contains(*ip))
+    }
+}
+
+/// The sources of the election's inputs.
+pub(crate) struct Sources<'a> {
+    pub(crate) states: watch::Receiver<StateSnapshot>,
+    pub(crate) departure: watch::Receiver<Option<Departure>>,
+    pub(crate) gossip: Option<&'a GossipHandle>,
+    pub(crate) maps: &'a ServiceMaps,
+    pub(crate) status: &'a StatusHandle,
+}
+
 /// Runs the loop that allocates load-balancer IPs. The loop also announces each IP for which this
 /// node is elected as the announcing node.
 pub(crate) async fn run(
-    gossip: Option<GossipHandle>,
-    (mut states, mut departure, maps): (
-        watch::Receiver<StateSnapshot>,
-        watch::Receiver<Option<Departure>>,
-        ServiceMaps,
-    ),
-    (kernel, agent): (StatusHandle, AgentHandle),
-    report: watch::Sender<Arc<L2AnnouncerStatus>>,
+    sources: Sources<'_>,
+    agent: &AgentHandle,
+    report: &watch::Sender<Arc<L2AnnouncerStatus>>,
 ) -> Infallible {
     let (mut backends, mut routed) = (BackendTracker::default(), None);
-    let mut nodes = gossip.map(|it| it.nodes());
+    let (mut states, mut departure, maps) = (sources.states, sources.departure, sources.maps);
+    let mut nodes = sources.gossip.map(GossipHandle::nodes);
     let mut balancer = L2Controller::default();
     let started = Instant::now();
     let mut waiting_since = None;
@@ -113,7 +126,7 @@ pub(crate) async fn run(
             let inputs = ElectionInputs {
                 live: live_nodes(config.config(), &cluster_state.cluster, nodes.as_ref()),
                 backends: backends.update(config.config(), &cluster_state),
-                facts: LocalFacts::new(&kernel.get(), *departure.borrow_and_update()),
+                facts: LocalFacts::new(&sources.status.get(), *departure.borrow_and_update()),
                 bgp: config.config().bgp.clone(),
                 cluster: cluster_state.cluster,
                 assigned: state.assigned,

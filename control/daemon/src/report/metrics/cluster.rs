@@ -6,7 +6,7 @@ use viaduct_kubernetes::ApiCounters;
 use viaduct_reconciler::RouteState;
 
 use super::ReportView;
-use super::exposition::Metrics;
+use crate::exposition::Metrics;
 use crate::report::gossip::{STATES, state};
 
 /// Adds the metrics of routes and gossip peers.
@@ -112,7 +112,7 @@ pub(super) fn kubernetes(all: &mut Metrics, view: &ReportView<'_>, contact: Opti
     }
 }
 
-/// Adds the metrics of Services, LoadBalancer addresses and DNS queries.
+/// Adds the metrics of Services.
 pub(super) fn services(all: &mut Metrics, view: &ReportView<'_>) {
     if let Some(services) = &view.state.services {
         let mut ports = BTreeMap::<&str, usize>::new();
@@ -136,23 +136,5 @@ pub(super) fn services(all: &mut Metrics, view: &ReportView<'_>) {
             "Backends, summed over all Service ports.",
         )
         .set([], ports.values().sum::<usize>());
-    }
-    if view.config().load_balancer.is_some() {
-        let balancing = &view.balancing;
-        all.gauge(
-            "viaduct_load_balancer_services",
-            "Services of type LoadBalancer that have an address.",
-        )
-        .set([], balancing.services);
-        all.gauge(
-            "viaduct_load_balancer_lacking_services",
-            "Services of type LoadBalancer that lack a requested address.",
-        )
-        .set([], balancing.lacking.len());
-        all.gauge(
-            "viaduct_load_balancer_addresses",
-            "Service addresses that this node announces with ARP and NDP.",
-        )
-        .set([], balancing.announced.len());
     }
 }

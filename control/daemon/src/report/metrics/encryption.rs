@@ -2,8 +2,8 @@
 
 use viaduct_api::encryption::SessionState::{Established, Idle, NoHandshake, NoKey};
 
-use super::exposition::Metrics;
 use crate::encryption::EncryptionStatus;
+use crate::exposition::Metrics;
 
 pub(super) fn encryption(all: &mut Metrics, status: &EncryptionStatus) {
     let family = all.counter(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::exposition::{Metrics, MonotonicCounters};
+use crate::exposition::{Metrics, MonotonicCounters};
 use crate::ipcache::PodLookup;
 use crate::report::{ReportView, memif};
 

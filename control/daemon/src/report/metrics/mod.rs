@@ -1,26 +1,21 @@
 //! Builds the agent's Prometheus metrics.
 
-mod bgp;
 mod cluster;
-mod dns;
 mod encryption;
-pub(crate) mod exposition;
 mod memif;
 mod tables;
 mod traffic;
-
-use std::collections::BTreeMap;
 
 use viaduct_kubernetes::ApiCounters;
 use viaduct_reconciler::DenyCounter;
 use viaduct_router::WorkerLiveness;
 
-use self::exposition::{Metrics, MonotonicCounters};
 use super::ReportView;
 use super::objects::object_problems;
-use super::problem::SUBJECTS;
 use super::problems::problems;
 use crate::cni::prefix_usage;
+use crate::exposition::{Metrics, MonotonicCounters};
+use crate::problem::Subject;
 use crate::process::procfs::{NetDevCounters, ProcessUsage};
 
 /// The data that is needed to build the metrics, in addition to the data in a [`ReportView`].
@@ -44,8 +39,8 @@ pub(crate) fn metrics(
     let mut all = Metrics::default();
     node(&mut all, view);
     let sums = traffic::TrafficSums::from_view(view);
-    traffic::ports(&mut all, (view, &sums), inputs.devices, counters);
-    traffic::drops(&mut all, (view, &sums), inputs.denials, counters);
+    traffic::ports(&mut all, view, &sums, inputs.devices, counters);
+    traffic::drops(&mut all, view, &sums, inputs.denials, counters);
     if view.config().metrics.as_ref().is_some_and(|it| it.per_pod) {
         traffic::pods(&mut all, view, counters);
     }
@@ -55,17 +50,11 @@ pub(crate) fn metrics(
     cluster::routes(&mut all, view);
     cluster::kubernetes(&mut all, view, inputs.contact);
     cluster::services(&mut all, view);
-    if let Some(status) = &view.dns {
-        dns::server(&mut all, status);
-    }
-    if let Some(status) = &view.domains {
-        dns::domains(&mut all, status);
+    for feature in &view.features {
+        feature.metrics(view.config(), &mut all);
     }
     if let Some(status) = &view.encryption {
         encryption::encryption(&mut all, status);
-    }
-    if view.config().bgp.is_some() {
-        bgp::sessions(&mut all, &view.bgp.sessions);
     }
     process(&mut all, inputs.process);
     all
@@ -87,12 +76,9 @@ fn node(all: &mut Metrics, view: &ReportView<'_>) {
         "viaduct_problems",
         "Problems that viaduct status shows, by subject.",
     );
-    let mut counts: BTreeMap<_, _> = SUBJECTS.map(|subject| (subject, 0usize)).into();
-    for problem in &problems {
-        *counts.entry(problem.subject).or_default() += 1;
-    }
-    for (subject, count) in counts {
-        family.set([("subject", subject)], count);
+    for subject in Subject::ALL {
+        let count = problems.iter().filter(|it| it.subject == *subject).count();
+        family.set([("subject", subject.name())], count);
     }
     all.gauge(
         "viaduct_object_problems",

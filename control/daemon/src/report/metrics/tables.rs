@@ -1,6 +1,6 @@
 //! The metrics of the bounded tables.
 
-use super::exposition::Metrics;
+use crate::exposition::Metrics;
 use crate::table_usage::TableUsage;
 
 pub(super) fn usage(all: &mut Metrics, tables: &[TableUsage]) {

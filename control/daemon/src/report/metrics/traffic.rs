@@ -6,7 +6,7 @@ use viaduct_reconciler::{DenyCounter, PortState};
 use viaduct_router::{DropReason, FastPathCounters, PortTotals};
 
 use super::ReportView;
-use super::exposition::{MetricFamily, Metrics, MonotonicCounters};
+use crate::exposition::{MetricFamily, Metrics, MonotonicCounters};
 use crate::ipcache::PodLookup;
 use crate::process::procfs::NetDevCounters;
 use crate::report::conntrack::{self, CONNTRACK};
@@ -57,7 +57,8 @@ impl TrafficSums {
 
 pub(super) fn ports(
     all: &mut Metrics,
-    (view, sums): (&ReportView<'_>, &TrafficSums),
+    view: &ReportView<'_>,
+    sums: &TrafficSums,
     devices: &[(&str, NetDevCounters)],
     counters: &mut MonotonicCounters,
 ) {
@@ -164,7 +165,8 @@ fn by_reason(family: &mut MetricFamily, by: Option<&'static str>, counts: &[(Dro
 
 pub(super) fn drops(
     all: &mut Metrics,
-    (view, sums): (&ReportView<'_>, &TrafficSums),
+    view: &ReportView<'_>,
+    sums: &TrafficSums,
     denials: &[DenyCounter],
     counters: &mut MonotonicCounters,
 ) {
