@@ -11,7 +11,7 @@ use super::aggregate::ClusterQuery;
 use super::objects::{Pod, is_object_name};
 use super::proxy::ExecProxy;
 use super::report::{ClusterReport, UnresponsiveNode};
-use super::subprocess::{Kubectl, KubectlError, KubectlErrorKind};
+use super::subprocess::{Container, Kubectl, KubectlError, KubectlErrorKind};
 
 /// Maximum number of concurrent `kubectl exec` calls.
 pub(super) const MAX_CONCURRENCY: usize = 16;
@@ -112,8 +112,7 @@ impl ClusterAgents {
             command.extend(["--directory", directory]);
         }
         if let Some(proxy) = proxy.filter(|_| agent.not_running.is_none()) {
-            let at = (&*self.selector.namespace, &*agent.pod, CONTAINER);
-            let exec = Box::pin(proxy.exec_viaduct(at, &command));
+            let exec = Box::pin(proxy.exec_viaduct(self.container(agent), &command));
             let stdout = self.kubectl.with_timeout(exec).await?;
             if let Some(reply) = stdout.and_then(|it| serde_json::from_slice(&it).ok()) {
                 return Ok(reply);
@@ -121,6 +120,14 @@ impl ClusterAgents {
         }
         let reply = self.run(agent, &command, "").await?;
         serde_json::from_value(reply).map_err(|error| KubectlError::undecodable(&error))
+    }
+
+    fn container<'a>(&'a self, agent: &'a AgentPod) -> Container<'a> {
+        Container {
+            namespace: &self.selector.namespace,
+            pod: &agent.pod,
+            name: CONTAINER,
+        }
     }
 
     /// Runs `viaduct` in an agent's container, and parses its JSON output.
@@ -136,8 +143,7 @@ impl ClusterAgents {
                 obstacle.clone(),
             ));
         }
-        let at = (&*self.selector.namespace, &*agent.pod, CONTAINER);
-        exec_viaduct(&self.kubectl, at, args, input).await
+        exec_viaduct(&self.kubectl, self.container(agent), args, input).await
     }
 
     /// Runs a query on all agents and merges the replies. A node is listed as unresponsive if the
@@ -197,17 +203,17 @@ impl ClusterAgents {
 /// Runs `viaduct` in a container through `kubectl exec`, and parses its JSON output.
 pub(super) async fn exec_viaduct(
     kubectl: &Kubectl,
-    (namespace, pod, container): (&str, &str, &str),
+    container: Container<'_>,
     args: &[&str],
     input: &str,
 ) -> Result<Value, KubectlError> {
     let exec = [
         "exec",
-        pod,
+        container.pod,
         "--namespace",
-        namespace,
+        container.namespace,
         "--container",
-        container,
+        container.name,
     ];
     let stdin: &[&str] = if input.is_empty() { &[] } else { &["--stdin"] };
     let args = [&exec[..], stdin, &["--", "viaduct"], args].concat();

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::{ClientRequestBuilder, Message};
 
-use super::subprocess::{Kubectl, MAX_REPLY_BYTES, ProcessGroup};
+use super::subprocess::{Container, Kubectl, MAX_REPLY_BYTES, ProcessGroup};
 
 /// Runs kubectl until standard input closes, so that the proxy ends even if this process is killed.
 const SUPERVISOR: &str = r#"kubectl "$@" & exec >&-; read -r _; kill 0"#;
@@ -78,16 +78,17 @@ impl ExecProxy {
     /// `kubectl exec`, which reports the cause, and also works where WebSocket requests are denied.
     pub(super) async fn exec_viaduct(
         &self,
-        (namespace, pod, container): (&str, &str, &str),
+        container: Container<'_>,
         args: &[&str],
     ) -> Option<Vec<u8>> {
         if is_unusable() {
             return None;
         }
         let query = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs([("container", container), ("stdout", "true")])
+            .extend_pairs([("container", container.name), ("stdout", "true")])
             .extend_pairs(["viaduct"].iter().chain(args).map(|it| ("command", it)))
             .finish();
+        let Container { namespace, pod, .. } = container;
         let url = format!("ws://localhost/api/v1/namespaces/{namespace}/pods/{pod}/exec?{query}");
         let request =
             ClientRequestBuilder::new(url.parse().ok()?).with_sub_protocol("v4.channel.k8s.io");

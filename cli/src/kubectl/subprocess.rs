@@ -30,6 +30,14 @@ const EXIT_CODE_PREFIX: &str = "command terminated with exit code";
 /// Prefixes that identify error lines on standard error.
 const ERROR_PREFIXES: [&str; 3] = ["viaduct: ", "error: ", "Error from server"];
 
+/// The target of `kubectl exec`.
+#[derive(Clone, Copy)]
+pub(super) struct Container<'a> {
+    pub(super) namespace: &'a str,
+    pub(super) pod: &'a str,
+    pub(super) name: &'a str,
+}
+
 /// A runner for `kubectl` commands, with shared options and a timeout.
 #[derive(Clone, Debug)]
 pub(crate) struct Kubectl {

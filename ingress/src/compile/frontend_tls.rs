@@ -80,10 +80,8 @@ fn resolve(
 ) -> Resolved {
     let (mut bundles, mut unresolved) = (Vec::new(), None);
     for it in &validation.ca_certificate_refs {
-        let (group, kind) = (it.group.as_deref(), it.kind.as_deref());
-        let parts = (group, kind, it.namespace.as_deref(), &it.name[..]);
         let from = ("Gateway", &gateway.namespace);
-        let name = grants.resolve(from, "ConfigMap", parts, "InvalidCACertificateKind");
+        let name = grants.resolve(from, "ConfigMap", it, "InvalidCACertificateKind");
         match name.and_then(|it| read_bundle(cluster, &it)) {
             Ok(pem) => bundles.push(pem),
             Err(why) => unresolved = unresolved.or(Some(why)),

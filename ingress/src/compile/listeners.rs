@@ -321,13 +321,7 @@ impl Compilation<'_> {
         }
         let mut read = |it: &ObjectReference| {
             let of = (owner.name(), &name.namespace);
-            let parts = (
-                it.group.as_deref(),
-                it.kind.as_deref(),
-                it.namespace.as_deref(),
-                &it.name[..],
-            );
-            let secret = grants.resolve(of, "Secret", parts, "InvalidCertificateRef")?;
+            let secret = grants.resolve(of, "Secret", it, "InvalidCertificateRef")?;
             let read = self.certificates.load(self.cluster, &secret);
             read.map_err(|why| {
                 let text = format!("Secret {secret} is not used: {why}");

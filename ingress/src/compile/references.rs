@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use viaduct_model::{Cluster, GATEWAY_API, GrantSpec, ObjectName};
+use viaduct_model::{Cluster, GATEWAY_API, GrantSpec, ObjectName, ObjectReference};
 
 /// The cause of a failed status condition: a Gateway API reason code and a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,11 +62,12 @@ impl<'a> ReferenceGrants<'a> {
         &self,
         (kind, from): (&str, &Arc<str>),
         expected_kind: &str,
-        (group, named, namespace, name): (Option<&str>, Option<&str>, Option<&str>, &str),
+        reference: &ObjectReference,
         wrong_kind: &'static str,
     ) -> Result<ObjectName, Rejection> {
-        let group = group.unwrap_or_default();
-        let named = named.unwrap_or(expected_kind);
+        let (namespace, name) = (reference.namespace.as_deref(), reference.name.as_str());
+        let group = reference.group.as_deref().unwrap_or_default();
+        let named = reference.kind.as_deref().unwrap_or(expected_kind);
         if !group.is_empty() || named != expected_kind {
             let text = format!("{named} {name:?} in group {group:?} is not a {expected_kind}");
             return Err(Rejection::new(wrong_kind, text));

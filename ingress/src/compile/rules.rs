@@ -8,8 +8,8 @@ use http::{HeaderName, Method};
 use serde::Deserialize;
 use serde_json::Value;
 use viaduct_model::{
-    BackendReference, GrpcMatch, GrpcRule, HttpMatch, HttpRule, ObjectName, PathMatch, RouteFilter,
-    RouteTimeouts, ServicePortRef, StreamRule, ValueMatch,
+    BackendReference, GrpcMatch, GrpcRule, HttpMatch, HttpRule, ObjectName, ObjectReference,
+    PathMatch, RouteFilter, RouteTimeouts, ServicePortRef, StreamRule, ValueMatch,
 };
 
 use super::filters::{
@@ -188,14 +188,14 @@ impl RuleCompiler<'_, '_> {
 
     /// Resolves a backend reference. On failure, records the error and returns `None`.
     fn backend(&mut self, spec: &BackendReference) -> Option<Arc<crate::backend::ServiceBackend>> {
-        let parts = (
-            spec.group.as_deref(),
-            spec.kind.as_deref(),
-            spec.namespace.as_deref(),
-            &spec.name[..],
-        );
+        let target = ObjectReference {
+            group: spec.group.clone(),
+            kind: spec.kind.clone(),
+            namespace: spec.namespace.clone(),
+            name: spec.name.clone(),
+        };
         let of = (self.kind.name(), &self.route.namespace);
-        let service = self.grants.resolve(of, "Service", parts, "InvalidKind");
+        let service = self.grants.resolve(of, "Service", &target, "InvalidKind");
         let found = service.and_then(|service| {
             let port = ServicePortRef::Number(spec.port.unwrap_or_default());
             let wanted = match self.kind {

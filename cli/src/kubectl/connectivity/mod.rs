@@ -24,7 +24,7 @@ use self::report::{ConnectivityReport, UnreadyPod};
 use super::agents::{self, ClusterAgents, MAX_CONCURRENCY};
 use super::objects::{Pod, Service};
 use super::report::{ClusterReport, UnresponsiveNode};
-use super::subprocess::{Kubectl, KubectlError, KubectlOutput};
+use super::subprocess::{Container, Kubectl, KubectlError, KubectlOutput};
 use crate::probe::ProbeOutcome;
 
 /// Timeout for all test pods to become ready.
@@ -223,7 +223,11 @@ impl ConnectivityTest {
         let args = ["probe", "ask"];
         let reply = match source {
             ProbeSource::Pod(pod) => {
-                let at = (&*self.namespace, &**pod, CONTAINER);
+                let at = Container {
+                    namespace: &self.namespace,
+                    pod,
+                    name: CONTAINER,
+                };
                 agents::exec_viaduct(&self.slow_kubectl(), at, &args, probes_json).await?
             }
             ProbeSource::Node => {

@@ -53,6 +53,14 @@ const CREDENTIALS_RETRY: Duration = Duration::from_secs(5);
 const POLICIES_NOT_LISTED: &str = "no NetworkPolicy is enforced: the cache has none, and the policies, Pods \
     or Namespaces could not be listed since the start";
 
+/// The state that outlives a reconnection to the API servers.
+struct SessionState {
+    servers: ApiServerConfig,
+    store: ObjectStore,
+    events: EventRecorder,
+    counters: Arc<ApiCounters>,
+}
+
 /// Lists and watches the cluster's objects until `state` has no receiver. This is the async form of
 /// [`watch`](crate::watch()). The API requests are counted in `counters`, and the objects are
 /// cached in `file`. Initially, `state` can hold objects that were loaded from that cache file.
@@ -71,12 +79,16 @@ pub async fn watch_api_servers(
     if restored.is_some() || state.borrow().synced {
         (store.versions).replace(HeldVersions::restored(restored.unwrap_or_default()));
     }
-    let events = EventRecorder::default();
-    let shared = (&servers, &store, &events, &counters);
+    let shared = SessionState {
+        servers,
+        store,
+        events: EventRecorder::default(),
+        counters,
+    };
     // Connections die with their source address, and detecting that takes a while. So reconnect as
     // soon as the node loses an address.
     while Box::pin(run_session(
-        shared,
+        &shared,
         &node,
         &scope,
         file.as_deref(),
@@ -111,19 +123,15 @@ async fn address_lost(mut desired: watch::Receiver<DesiredStatus>) {
 /// Returns `true` if it stops because the node has lost an IP address, and `false` if it stops
 /// because `state` has no receiver.
 async fn run_session(
-    (servers, store, events, counters): (
-        &ApiServerConfig,
-        &ObjectStore,
-        &EventRecorder,
-        &Arc<ApiCounters>,
-    ),
+    shared: &SessionState,
     node: &str,
     scope: &WatchScope,
     file: Option<&Path>,
     desired: &watch::Receiver<DesiredStatus>,
     state: &watch::Sender<ClusterState>,
 ) -> bool {
-    let health = Arc::new(ApiHealth::with_counters(counters));
+    let (servers, store) = (&shared.servers, &shared.store);
+    let health = Arc::new(ApiHealth::with_counters(&shared.counters));
     let pool = loop {
         let hosts = server_discovery::hosts(&state.borrow().cluster);
         match servers.build_pool(&hosts).await {
@@ -185,7 +193,7 @@ async fn run_session(
         () = dns, if enforces && !services => {}
         () = web => {}
         () = address_lost(desired.clone()) => return true,
-        () = events.run(&event_pool, node, desired.clone()) => {}
+        () = shared.events.run(&event_pool, node, desired.clone()) => {}
         () = server_discovery::discover(servers, [&pool, &event_pool], watcher, services) => {}
         () = sync_node_status(&nodes, node, store, desired.clone()) => {}
         () = publish(store, &health, file, scope, state) => {}
