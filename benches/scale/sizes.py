@@ -165,7 +165,7 @@ class Testbed:
         return address
 
     def write(self, load: Load) -> None:
-        with self.api.changed:
+        with self.api.lock:
             for resource, item in load.items:
                 self.api.put(resource, item)
 
