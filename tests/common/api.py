@@ -8,14 +8,12 @@ Standard input has commands, a line each; each is answered by a line when it is 
 
 import argparse
 import json
-import queue
 import ssl
 import sys
-import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
-from urllib.parse import unquote
+
+from mock_api import Json, MockApi, selected
 
 arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 arguments.add_argument("--listen", default="127.0.0.1", help="its address")
@@ -202,56 +200,21 @@ KINDS = {
     "/apis/discovery.k8s.io/v1/endpointslices": (slices, SERVICES + 1),
     "/apis/networking.k8s.io/v1/networkpolicies": (policy, POLICIES),
 }
-# Nobody watches "/nobody".
-watches = {path: [] for path in [*KINDS, "/nobody"]}
-# What happened before its start a server does not know.
-FIRST = version = time.time_ns() // 1000
 
 
-def tell(path, kind, made):
-    """Says to all that watch what has happened."""
-    global version
-    version += 1
-    made["metadata"]["resourceVersion"] = str(version)
-    line = json.dumps({"type": kind, "object": made}).encode() + b"\n"
-    for watch in list(watches[path]):
-        watch.put((made, line))
+class GeneratedApi(MockApi):
+    """Generates each page on demand, and stores no object. A resource is named by its path."""
 
+    # What happened before its start a server does not know.
+    version = time.time_ns() // 1000
 
-def chosen(made, query):
-    """Whether a request wants an object: pods may be those of one node, others have one name."""
-    for field in filter(None, unquote(query.get("fieldSelector", "")).split(",")):
-        path, _, wanted = field.partition("=")
-        part, name = path.split(".")
-        if made[part].get(name) != wanted:
-            return False
-    return True
+    def locate(self, path: str) -> tuple[str, str]:
+        return path if path in KINDS else "", ""
 
+    def patch(self, resource: str, name: str, patch: Json) -> Json:
+        return self.create(patch)
 
-class Handler(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-
-    def log_message(self, *_):
-        pass
-
-    def say(self, made, code=200):
-        body = json.dumps(made, separators=(",", ":")).encode()
-        self.send_response(code)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def asked(self):
-        path, _, query = self.path.partition("?")
-        return path, dict(it.split("=", 1) for it in query.split("&") if "=" in it)
-
-    def do_GET(self):
-        path, query = self.asked()
-        if path not in KINDS:
-            return self.say({"kind": "Status", "status": "Failure", "code": 404}, 404)
-        if "watch" in query:
-            return self.watch(path, query)
+    def items(self, path: str, query: Json) -> Json:
         for kind, seconds in (it.split(":") for it in said.late):
             if path.endswith(f"/{kind}"):
                 time.sleep(float(seconds))
@@ -265,32 +228,8 @@ class Handler(BaseHTTPRequestHandler):
         else:
             numbers = range(first, last)
         more = str(last) if last < count else ""
-        items = [it for it in map(make, numbers) if chosen(it, query)]
-        return self.say({"metadata": {"resourceVersion": str(version), "continue": more}, "items": items})
-
-    def watch(self, path, query):
-        mine = queue.Queue()
-        if int(query["resourceVersion"]) < FIRST:
-            forgotten = {"kind": "Status", "status": "Failure", "reason": "Expired", "code": 410}
-            mine.put(({}, json.dumps({"type": "ERROR", "object": forgotten}).encode() + b"\n"))
-        watches[path].append(mine)
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Transfer-Encoding", "chunked")
-        self.end_headers()
-        try:
-            while True:
-                made, line = mine.get()
-                if not made or chosen(made, query):
-                    self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
-        except OSError:
-            watches[path].remove(mine)
-
-    def taken(self):
-        made = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
-        self.say(made | {"metadata": made.get("metadata") or {}}, 201 if self.command == "POST" else 200)
-
-    do_POST = do_PATCH = taken
+        items = [it for it in map(make, numbers) if selected(it, query)]
+        return {"metadata": {"resourceVersion": str(self.version), "continue": more}, "items": items}
 
 
 def storm(count, seconds, path="/apis/discovery.k8s.io/v1/endpointslices"):
@@ -323,13 +262,11 @@ def churn(count, seconds):
             tell("/api/v1/pods", kind, pod(old, step))
 
 
-server = ThreadingHTTPServer((said.listen, said.port), Handler)
+tls = None
 if said.certificate:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(said.certificate)
-    server.socket = tls.wrap_socket(server.socket, server_side=True)
-server.daemon_threads = True
-threading.Thread(target=server.serve_forever, daemon=True).start()
+tell = GeneratedApi((said.listen, said.port), tls).publish
 print("ready", flush=True)
 for command in sys.stdin:
     answer = "done"
