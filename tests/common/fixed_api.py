@@ -6,44 +6,33 @@ An object in place of a list is served as it is, under its own name.
 
 import json
 import sys
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+import time
 from pathlib import Path
+
+from mock_api import Json, MockApi, failure
 
 OBJECTS = json.loads(Path(sys.argv[1]).read_text())
 
 
-class Handler(BaseHTTPRequestHandler):
-    def reply(self, status, body):
-        self.send_response(status)
-        self.send_header("content-type", "application/json")
-        self.end_headers()
-        self.wfile.write(body)
+class FixedApi(MockApi):
+    def locate(self, path: str) -> tuple[str, str]:
+        return path.rsplit("/", 1)[-1], ""
 
-    def do_GET(self):
-        path, _, query = self.path.partition("?")
-        if "watch=true" in query:
-            self.reply(200, b"")
-            threading.Event().wait()
-        items = OBJECTS.get(path.rsplit("/", 1)[-1], [])
-        body = items if isinstance(items, dict) else {"metadata": {"resourceVersion": "1"}, "items": items}
-        self.reply(200, json.dumps(body).encode())
+    def items(self, resource: str, query: Json) -> Json:
+        items = OBJECTS.get(resource, [])
+        return items if isinstance(items, dict) else {"metadata": {"resourceVersion": "1"}, "items": items}
 
-    def do_POST(self):
-        event = self.rfile.read(int(self.headers["content-length"]))
-        print(event.decode(), flush=True)
-        self.reply(201, event)
+    def create(self, item: Json) -> Json:
+        print(json.dumps(item), flush=True)
+        return item
 
-    def log_message(self, *_):
-        pass
+    def patch(self, resource: str, name: str, patch: Json) -> Json:
+        return failure(501, "NotImplemented")
 
 
-class Server(ThreadingHTTPServer):
-    request_queue_size = 128
-
-
-server = Server(("127.0.0.1", 6443), Handler)
-# A test that waits for an Event reads this line instead of hanging.
-threading.Timer(90, lambda: print("no Event", flush=True)).start()
+server = FixedApi(("127.0.0.1", 6443))
 print("ready", flush=True)
-server.serve_forever()
+time.sleep(90)
+# A test that waits for an Event reads this line instead of hanging.
+print("no Event", flush=True)
+server.acceptor.join()
