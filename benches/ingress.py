@@ -19,19 +19,19 @@ import base64
 import ctypes
 import json
 import os
-import queue
 import re
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections import defaultdict, namedtuple
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/common"))
+from mock_api import MockApi
 
 ROOT = Path(__file__).parent.parent
 VIADUCT = Path(os.environ.get("VIADUCT_BINARIES") or ROOT / "target/release").resolve() / "viaduct"
@@ -296,65 +296,15 @@ def many(folder, said):
         sys.exit("the processor time with many is more than 1.1 times that with one")
 
 
-class ApiServer(ThreadingHTTPServer):
-    """A mock API server that lists and watches objects, and accepts their statuses. Each resource has one watcher."""
-
-    request_queue_size = 128
-
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), ApiHandler)
-        self.objects, self.events = defaultdict(dict), defaultdict(queue.SimpleQueue)
-
+class ApiServer(MockApi):
     def add(self, resource, name, metadata=None, **fields):
         metadata = {"name": name, "namespace": "shop", "generation": 1, "resourceVersion": "1"} | (metadata or {})
         self.objects[resource][name] = {"metadata": metadata, **fields}
 
-    def modified(self, resource, item):
-        self.events[resource].put(json.dumps({"type": "MODIFIED", "object": item}).encode() + b"\n")
-
-
-class ApiHandler(BaseHTTPRequestHandler):
-    disable_nagle_algorithm = True
-
-    def reply(self, body):
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.end_headers()
-        self.wfile.write(body)
-
-    def body(self):
-        return self.rfile.read(int(self.headers["Content-Length"]))
-
-    def target(self):
-        """Returns the resource and the object's name, which is None for a collection."""
-        return re.match(r"/(?:api|apis/[^/]+)/[^/]+/(?:namespaces/[^/]+/)?(\w+)(?:/([^/?]+))?", self.path).groups()
-
-    def do_GET(self):
-        resource, name = self.target()
-        if "watch=true" in self.path:
-            self.reply(b"")
-            while True:
-                self.wfile.write(self.server.events[resource].get())
-        items = self.server.objects[resource]
-        self.reply(json.dumps(items[name] if name else {"metadata": {"resourceVersion": "1"}, "items": [*items.values()]}).encode())
-
-    def do_PATCH(self):
-        resource, name = self.target()
-        item = self.server.objects[resource][name]
-        item["status"] = json.loads(self.body())["status"]
-        self.server.modified(resource, item)
-        self.reply(json.dumps(item).encode())
-
-    def do_POST(self):
-        self.reply(self.body())
-
-    def log_message(self, *_):
-        pass
-
 
 def large_cluster(folder, port):
     """Returns an API server with a Gateway on this port, 10,000 accepted HTTPRoutes, and 1,000 Ingresses with a certificate each."""
-    api = ApiServer()
+    api = ApiServer(("127.0.0.1", 0))
     api.add("services", "web", spec={"ports": [{"port": 80}]})
     api.add("endpointslices", "web", {"labels": {"kubernetes.io/service-name": "web"}},
             addressType="IPv4", ports=[{"port": 9000}], endpoints=[{"addresses": ["127.0.0.2"]}])
@@ -380,9 +330,8 @@ def changes(folder, said):
     """Measures the time from a changed HTTPRoute to its first response, by a request every millisecond."""
     port = 8015
     api = large_cluster(folder, port)
-    threading.Thread(target=api.serve_forever, daemon=True).start()
     kubeconfig, file = folder / "kubeconfig", folder / "ingress-changes"
-    kubeconfig.write_text(KUBECONFIG.format(port=api.server_port))
+    kubeconfig.write_text(KUBECONFIG.format(port=api.listener.getsockname()[1]))
     file.write_text(INGRESS.format(folder=folder, http=8005, https=9005, source=f'kubeconfig = "{kubeconfig}"'))
     start(said.program, "ingress", "run", "--config", file)
     wait(port, "host-9999.example")
@@ -399,7 +348,7 @@ def changes(folder, said):
         route["spec"]["hostnames"] = [host]
         route["metadata"]["generation"] += 1
         began = time.monotonic()
-        api.modified("httproutes", route)
+        api.put("httproutes", route)
         while not is_served(host):
             if time.monotonic() > began + 30:
                 sys.exit(f"{host} is not served after 30 s")
