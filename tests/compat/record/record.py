@@ -16,8 +16,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import api_server
 import yaml
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "common"))
+from mock_api import Json, MockApi
 
 HERE = Path(__file__).resolve().parent
 ROOT = Path("/run/compat")
@@ -259,10 +261,30 @@ def make_nodes() -> list[Node]:
     return nodes
 
 
-def record_state() -> None:
+class ApiServer(MockApi):
+    paths: tuple[str, ...] = ()
+
+    def load(self, lists: dict[str, list[Json]]) -> None:
+        """Replaces the objects at each path."""
+        self.paths += tuple(lists)
+        for path, items in lists.items():
+            self.objects[self.locate(path)[0]] = {it["metadata"]["name"]: it for it in items}
+
+    def items(self, resource: str, query: Json) -> Json:
+        """Ignores selectors, so that every object is recorded."""
+        return super().items(resource, {})
+
+    def patch(self, resource: str, name: str, patch: Json) -> Json:
+        """Accepts every write, and applies the annotations of a Node that has none."""
+        if resource == "nodes" and "annotations" not in self.objects[resource][name]["metadata"]:
+            return super().patch(resource, name, {"metadata": patch.get("metadata", {})})
+        return self.objects[resource].get(name, patch)
+
+
+def record_state(api: ApiServer) -> None:
     datagrams: list[str] = []
     threading.Thread(target=capture_gossip, args=[datagrams, "192.0.2.1"], daemon=True).start()
-    api_server.start("192.0.2.100", 6443)
+    api.load(yaml.safe_load((HERE / "objects.yaml").read_text()))
     a, b, c, d = nodes = make_nodes()
     for node in nodes:
         node.start()
@@ -286,7 +308,7 @@ def record_state() -> None:
     # A change after the first write is appended to `.cluster`.
     cluster = a.directory / "node-a.cluster"
     wait_for("the cluster file", cluster.exists)
-    api_server.delete("/api/v1/pods", "deleted")
+    api.delete("pods", "deleted")
     wait_for("the deletion", lambda: cluster.read_text().count('"deleted"') == 2)
     time.sleep(5)  # `.records` is written 2 seconds after a change.
     a.save()
@@ -296,16 +318,18 @@ def record_state() -> None:
         node.stop()
 
 
-def record_native_routing() -> None:
+def record_native_routing(api: ApiServer) -> None:
     """Records `.cidrs`, the Node annotation and the probes, on node-e and its peer node-f."""
     probes: dict[str, str] = {}
     threading.Thread(target=capture_probes, args=[probes], daemon=True).start()
-    api_server.OBJECTS["/api/v1/nodes"] = [
+    kubeadm = "networking: {podSubnet: '10.244.0.0/16,fd00:10:244::/48'}"
+    api.objects["configmaps"]["kubeadm-config"] = {"data": {"ClusterConfiguration": kubeadm}}
+    api.load({"/api/v1/nodes": [
         {"metadata": {"name": f"node-{letter}"},
          "spec": {"podCIDRs": [f"10.244.{n}.0/24", f"fd00:10:244:{n}::/64"]},
          "status": {"addresses": [{"type": "InternalIP", "address": f"192.0.2.{n}"}]}}
         for n, letter in [(5, "e"), (6, "f")]
-    ]
+    ]})
     e, f = nodes = [Node(n, (HERE / "native.toml").read_text(), "") for n in [5, 6]]
     for node in nodes:
         (node.directory / "cluster.key").unlink()
@@ -315,7 +339,7 @@ def record_native_routing() -> None:
     time.sleep(3)  # `.cluster` is written after the annotations arrive.
     e.save()
     save_json("node-e/probes.json", dict(sorted(probes.items())))
-    save_json("node-e/annotations.json", api_server.OBJECTS["/api/v1/nodes"][0]["metadata"]["annotations"])
+    save_json("node-e/annotations.json", api.objects["nodes"]["node-e"]["metadata"]["annotations"])
     e.stop()
     f.stop()
 
@@ -357,9 +381,9 @@ def record_manifests() -> None:
     h.stop()
 
 
-def record_domains() -> None:
+def record_domains(api: ApiServer) -> None:
     """Records `.domains`, `.bgp`, a `.history` with records, and Cilium's kinds in `.cluster`, on node-i."""
-    api_server.OBJECTS.update(yaml.safe_load((HERE / "domains.yaml").read_text()))
+    api.load(yaml.safe_load((HERE / "domains.yaml").read_text()))
     name_server = subprocess.Popen([sys.executable, HERE.parents[1] / "common/name_server.py"])
     node = Node(9, (HERE / "domains.toml").read_text(), "")
     (node.directory / "cluster.key").unlink()
@@ -419,10 +443,11 @@ def main() -> None:
     run("ip link add br0 up type bridge")
     run("ip address add 192.0.2.100/24 dev br0")
     record_examples(revision)
-    record_state()
-    record_native_routing()
+    api = ApiServer(("192.0.2.100", 6443))
+    record_state(api)
+    record_native_routing(api)
     record_manifests()
-    record_domains()
+    record_domains(api)
     os.umask(0o022)
     for file in OUT.rglob("*"):
         if file.is_file():
