@@ -1,58 +1,28 @@
 //! Tests the output and exit code of `viaduct check --kubernetes`.
 
+#[path = "../../control/kubernetes/tests/server/mod.rs"]
+mod server;
+
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Output};
-use std::thread;
+
+use serde_json::json;
+use server::{FakeApiServer, Fault, NODES};
 
 /// Starts a mock API server that has two nodes and allows every access review.
-fn serve() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address");
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            // Ignore errors: the command may have exited.
-            thread::spawn(move || handle_request(stream).ok());
-        }
-    });
-    address
-}
-
-fn handle_request(stream: TcpStream) -> std::io::Result<()> {
-    let mut stream = BufReader::new(stream);
-    let mut first = String::new();
-    stream.read_line(&mut first)?;
-    let mut length = 0;
-    loop {
-        let mut line = String::new();
-        stream.read_line(&mut line)?;
-        let Some((name, value)) = line.split_once(':') else {
-            break;
-        };
-        if name.eq_ignore_ascii_case("content-length") {
-            length = value.trim().parse().expect("a number");
-        }
+fn serve() -> FakeApiServer {
+    let server = FakeApiServer::start_detached();
+    for (name, cidr) in [("node-a", "10.244.1.0/24"), ("node-b", "10.244.2.0/24")] {
+        server.change(|it| it.put(NODES, name, json!({ "spec": { "podCIDRs": [cidr] } })));
     }
-    stream.read_exact(&mut vec![0; length])?;
-    let (code, body) = match first.split([' ', '?']).nth(1).unwrap_or_default() {
-        "/version" => (200, r#"{"major":"1","minor":"34","gitVersion":"v1.34.2"}"#),
-        "/api/v1/nodes" => (
-            200,
-            r#"{"metadata":{"resourceVersion":"1"},"items":[
-                {"metadata":{"name":"node-a"},"spec":{"podCIDRs":["10.244.1.0/24"]}},
-                {"metadata":{"name":"node-b"},"spec":{"podCIDRs":["10.244.2.0/24"]}}]}"#,
-        ),
-        path if path.ends_with("accessreviews") => {
-            (201, r#"{"spec":{},"status":{"allowed":true}}"#)
-        }
-        _ => (404, r#"{"kind":"Status","code":404}"#),
-    };
-    let length = body.len();
-    let head =
-        format!("HTTP/1.1 {code} -\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
-    stream.get_mut().write_all((head + body).as_bytes())
+    let version = json!({ "major": "1", "minor": "34", "gitVersion": "v1.34.2" });
+    server.inject_faults(move |request| match request.path.as_str() {
+        "/version" => Some(Fault::Body(version.clone())),
+        path if path == NODES || path.ends_with("accessreviews") => None,
+        _ => Some(Fault::Status(404, "")),
+    });
+    server
 }
 
 /// Runs `viaduct check --kubernetes` with the node name `node` and the configuration table
@@ -81,13 +51,8 @@ fn run_check(directory: &Path, node: &str, kubernetes: &str) -> (Option<i32>, St
 #[test]
 fn check_queries_the_api_server() {
     let directory = tempfile::tempdir().expect("a directory");
-    let kubeconfig = directory.path().join("kubeconfig");
-    let server = serve();
-    let text = format!(
-        "apiVersion: v1\nkind: Config\ncurrent-context: c\nclusters: [{{name: c, cluster: {{server: 'http://{server}'}}}}]\n\
-         users: [{{name: c, user: {{}}}}]\ncontexts: [{{name: c, context: {{cluster: c, user: c}}}}]\n"
-    );
-    fs::write(&kubeconfig, text).expect("written");
+    let servers = serve().servers(directory.path(), &json!({}));
+    let kubeconfig = servers.kubeconfig.expect("a kubeconfig");
     let kubernetes = format!("[kubernetes]\nkubeconfig = \"{}\"", kubeconfig.display());
     let (code, report) = run_check(directory.path(), "node-a", &kubernetes);
     assert_eq!(code, Some(0), "{report}");

@@ -88,6 +88,15 @@ impl FakeApiServer {
         server
     }
 
+    /// Starts a server on its own thread, for a test without a runtime.
+    pub(crate) fn start_detached() -> Self {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build().expect("a runtime");
+        let server = runtime.block_on(Self::start());
+        std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
+        server
+    }
+
     fn state(&self) -> MutexGuard<'_, FakeServerState> {
         self.state.lock().expect("no test has panicked")
     }
