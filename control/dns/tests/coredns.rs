@@ -5,6 +5,8 @@ mod api;
 #[path = "common/client.rs"]
 mod client;
 mod common;
+#[path = "../../kubernetes/tests/server/mod.rs"]
+mod server;
 
 use std::env;
 use std::fs;
