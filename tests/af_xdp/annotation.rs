@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::common::{
     AgentSetup, Container, LONG_HEARTBEAT, Namespace, Runtime, TestAgent, TestAttachMode, Testbed,
-    TopologyBuilder, Transport, decode, socket_address, wait_for,
+    TopologyBuilder, Transport, decode, local_api_config, socket_address, wait_for,
 };
 
 const ALLOWED: &str = "[af_xdp]\nannotation_namespaces = ['shop']\n";
@@ -175,7 +175,8 @@ fn annotate_containers(released: Option<String>) {
         "nodes": [{ "metadata": { "name": bed.node_name(1) } }],
         "pods": cases.map(|(name, _, value, _)| pod_object("shop", name, value)),
     });
-    let (mut api_server, kubernetes) = bed.fixed_api_server(&node, &objects);
+    let mut api_server = node.namespace.fixed_api_server(&objects);
+    let kubernetes = local_api_config(bed.directory.path());
     let more = format!("{ALLOWED}{kubernetes}");
     let mut agent = bed.agent_with(&node, &[&backend], &[], &setup(&more));
     let pods = cases.map(|(name, uid, _, expected)| {

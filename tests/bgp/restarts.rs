@@ -7,8 +7,7 @@ use serde_json::json;
 
 use super::rig::{POOL, WEB, await_established, await_problem, peer, service, sessions};
 use super::routers::Router;
-use crate::common::{AgentSetup, Process, TopologyBuilder};
-use crate::kubernetes::api_servers::local_api_config;
+use crate::common::{AgentSetup, Process, TopologyBuilder, local_api_config};
 
 #[test]
 fn peers_without_a_session_lose_their_routes() {

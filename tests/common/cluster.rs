@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::{
-    AgentSetup, CLUSTER, Node, PYTHON, Pod, Process, TestAgent, Testbed, script, vtep_mac,
-};
+use super::{AgentSetup, CLUSTER, Node, Pod, TestAgent, Testbed, vtep_mac};
 
 /// The CNI whose annotation format a Node object uses to describe the node's VTEP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,26 +73,6 @@ impl Testbed {
         let new = path.with_extension("new");
         fs::write(&new, text).expect("a manifest");
         fs::rename(new, path).expect("a manifest");
-    }
-
-    /// Starts an API server with fixed `objects`, which prints the Events that it receives. Also
-    /// returns the `[kubernetes]` table for an agent on `node`.
-    pub fn fixed_api_server(&self, node: &Node, objects: &serde_json::Value) -> (Process, String) {
-        let directory = self.directory.path();
-        fs::write(directory.join("objects.json"), objects.to_string()).expect("written");
-        let mut command = node.namespace.command(PYTHON);
-        command.arg(script("fixed_api.py"));
-        command.arg(directory.join("objects.json"));
-        let mut api_server = Process::start(command);
-        assert_eq!(api_server.line(), "ready");
-        let kubeconfig = "current-context: c\ncontexts: [{name: c, context: {cluster: c}}]\n\
-                          clusters: [{name: c, cluster: {server: 'http://127.0.0.1:6443'}}]\n";
-        fs::write(directory.join("kubeconfig"), kubeconfig).expect("written");
-        let table = format!(
-            "[kubernetes]\nstate = '{0}'\nkubeconfig = '{0}/kubeconfig'\n",
-            directory.display()
-        );
-        (api_server, table)
     }
 
     pub fn remove_manifest(&self, file: &str) {

@@ -10,6 +10,7 @@
 )]
 
 mod address_echo;
+mod api_server;
 mod browser;
 mod cluster;
 mod cni;
@@ -58,6 +59,7 @@ use tempfile::TempDir;
 pub use address_echo::{
     AddressEchoServer, address_echo_server, observed_source, probe_addresses, reaches,
 };
+pub use api_server::local_api_config;
 pub use cluster::{VtepAnnotation, pod_prefixes};
 pub use cni::{
     Container, PLUGINS, Runtime, addresses, assert_no_container_state, container_state, one_agent,

@@ -96,11 +96,7 @@ pub struct UdpFlowStats {
 
 impl Pod {
     fn udp_server(&self, words: &str) -> Process {
-        let mut server = self
-            .namespace
-            .spawn(&format!("{PYTHON} {} {words}", script("udp.py")));
-        assert_eq!(server.line(), "ready", "udp.py {words}");
-        server
+        self.namespace.start_script("udp.py", words)
     }
 
     fn udp_client(&self, words: &str) -> String {
@@ -195,6 +191,15 @@ impl Pod {
 }
 
 impl Namespace {
+    /// Starts a script in `tests/common` with its stdin piped, and waits until it prints "ready".
+    pub fn start_script(&self, name: &str, words: &str) -> Process {
+        let mut command = self.command(PYTHON);
+        command.arg(script(name)).args(words.split_whitespace());
+        let mut process = Process::start_with_input(command);
+        assert_eq!(process.line(), "ready", "{name} {words}");
+        process
+    }
+
     /// Starts tcpdump on an interface. It exits after capturing `packets` packets that match
     /// `filter`.
     pub fn capture(&self, interface: &str, file: &Path, packets: usize, filter: &str) -> Process {

@@ -208,19 +208,9 @@ fn write(bed: &Testbed, name: &str, text: &str) -> PathBuf {
 }
 
 fn api_server(bed: &Testbed, node: &Node) -> Process {
-    let mut command = node.namespace.command(PYTHON);
-    command.arg(script("api.py"));
-    command.args([
-        "--listen",
-        "192.0.2.3",
-        "--first",
-        "10.244.3.0",
-        "--own",
-        &bed.node_name(3),
-    ]);
-    let mut server = Process::start_with_input(command);
-    assert_eq!(server.line(), "ready");
-    server
+    let options = "--listen 192.0.2.3 --first 10.244.3.0";
+    node.namespace
+        .generated_api_server(&bed.node_name(3), options)
 }
 
 fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent; 3] {

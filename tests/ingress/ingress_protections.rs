@@ -15,7 +15,7 @@ use super::annotations::{
 };
 use super::restart::restart;
 use crate::common::edge::{gateway, route};
-use crate::common::{HTTP, IngressSite, PYTHON, Process, Testbed, run_ok, script, wait_for};
+use crate::common::{HTTP, IngressSite, Process, Testbed, local_api_config, run_ok, wait_for};
 use crate::ingress::{explain_url, ingress, routes, server, service, site};
 
 const WEB: &str = "127.0.0.2";
@@ -149,11 +149,6 @@ fn problem_is_published_as_event_on_ingress() {
     let mut bed = Testbed::new();
     let namespace = bed.namespace("web");
     let directory = bed.directory.path();
-    let write = |name: &str, text: String| {
-        let file = directory.join(name);
-        fs::write(&file, text).expect("a file");
-        file
-    };
     let objects = json!({
         "ingressclasses": [{
             "metadata": { "name": "ours" }, "spec": { "controller": "viaduct/ingress" },
@@ -177,28 +172,20 @@ fn problem_is_published_as_event_on_ingress() {
             "spec": { "type": "ExternalName", "externalName": "127.1" },
         }],
     });
-    let mut command = namespace.command(PYTHON);
-    command.arg(script("fixed_api.py"));
-    command.arg(write("objects.json", objects.to_string()));
-    let mut api = Process::start(command);
-    assert_eq!(api.line(), "ready");
-    let kubeconfig = json!({
-        "current-context": "test",
-        "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "test" } }],
-        "clusters": [{ "name": "test", "cluster": { "server": "http://127.0.0.1:6443" } }],
-        "users": [{ "name": "test", "user": {} }],
-    });
+    let mut api = namespace.fixed_api_server(&objects);
     let config = format!(
         "[node]\nname = \"a\"\n[underlay]\ninterface = \"lo\"\n[runtime]\ndirectory = \"{}\"\n\
-         [kubernetes]\nkubeconfig = \"{}\"\n[ingress]\nexternal_names = true\n\
+         {}[ingress]\nexternal_names = true\n\
          [[networks]]\nname = \"default\"\nvni = 1\ncluster_prefixes = [\"10.244.0.0/16\"]\n",
         directory.display(),
-        write("kubeconfig", kubeconfig.to_string()).display(),
+        local_api_config(directory),
     );
     let mut command = namespace.command(env!("CARGO_BIN_EXE_viaduct"));
     crate::common::ingress();
     command.args(["ingress", "run", "--config"]);
-    command.arg(write("ingress.toml", config));
+    let file = directory.join("ingress.toml");
+    fs::write(&file, config).expect("a file");
+    command.arg(file);
     let _proxy = Process::start(command);
     let event: Value = serde_json::from_str(&api.line()).expect("an Event");
     let regarding = json!({

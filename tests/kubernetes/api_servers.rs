@@ -11,7 +11,7 @@ use viaduct_api::problem::Problem;
 
 use crate::common::{
     AgentSetup, Container, Namespace, Node, PYTHON, Process, Runtime, TestAgent, Testbed,
-    address_echo_server, addresses, probe_addresses, run_ok, script, wait_for,
+    address_echo_server, addresses, local_api_config, probe_addresses, run_ok, wait_for,
 };
 
 /// Creates a CA and a server certificate. The server's certificate and key are written to a single
@@ -45,12 +45,7 @@ fn certificates(directory: &Path) {
 /// Starts a mock API server that has a Node object named `own`. `more` holds extra command-line
 /// arguments, each preceded by a space. By default, the server listens on localhost.
 fn api_server(host: &Namespace, own: &str, more: &str) -> Process {
-    let words = format!("{} --first 10.244.1.0 --own {own}{more}", script("api.py"));
-    let mut command = host.command(PYTHON);
-    command.args(words.split(' '));
-    let mut server = Process::start_with_input(command);
-    assert_eq!(server.line(), "ready");
-    server
+    host.generated_api_server(own, &format!("--first 10.244.1.0{more}"))
 }
 
 /// Starts a mock API server with TLS at 192.0.2.2, with `nodes` Node objects.
@@ -169,20 +164,6 @@ fn agent_connects_directly_to_discovered_api_servers() {
     let _third = server(&host.namespace, &agent.name, 5, &directory);
     agent.start();
     await_nodes(&agent, 5);
-}
-
-/// Writes a kubeconfig for an API server on localhost. Returns a `[kubernetes]` configuration table
-/// that makes the agent use this kubeconfig and persist the cluster state.
-pub(crate) fn local_api_config(directory: &Path) -> String {
-    let kubeconfig = directory.join("kubeconfig");
-    let text = "apiVersion: v1\nkind: Config\ncurrent-context: c\nclusters: [{name: c, cluster: {server: 'http://127.0.0.1:6443'}}]\n\
-                users: [{name: c, user: {}}]\ncontexts: [{name: c, context: {cluster: c, user: c}}]\n";
-    fs::write(&kubeconfig, text).expect("written");
-    format!(
-        "[kubernetes]\nkubeconfig = \"{}\"\nstate = \"{}\"\n",
-        kubeconfig.display(),
-        directory.display()
-    )
 }
 
 /// Checks that DNS and Services keep working during an API server outage, even across an agent

@@ -1,12 +1,10 @@
 //! Tests of the settings that the agent takes from the cluster: the cluster CIDR and the underlay
 //! interface.
 
-use std::fs;
-
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Node, PYTHON, Process, TestAgent, Testbed, VtepAnnotation, script, wait_for,
+    AgentSetup, Node, Process, TestAgent, Testbed, VtepAnnotation, local_api_config, wait_for,
 };
 
 const CONFIGURED: &str = "cluster_prefixes = [\"10.244.0.0/16\", \"fd00:10:244::/48\"]\n";
@@ -25,7 +23,7 @@ impl DiscoveringNode {
     fn new(more: &str) -> Self {
         let mut bed = Testbed::new();
         let node = bed.node(1, 1);
-        let more = crate::kubernetes::api_servers::local_api_config(bed.directory.path()) + more;
+        let more = local_api_config(bed.directory.path()) + more;
         let setup = AgentSetup {
             more: &more,
             ..AgentSetup::default()
@@ -49,13 +47,7 @@ impl DiscoveringNode {
             },
             { "metadata": { "name": "control", "labels": { ROLE: "" }, "annotations": annotations } },
         ]);
-        let file = self.bed.directory.path().join("objects.json");
-        fs::write(&file, objects.to_string()).expect("written");
-        let mut command = self.node.namespace.command(PYTHON);
-        command.arg(script("fixed_api.py")).arg(file);
-        let mut server = Process::start(command);
-        assert_eq!(server.line(), "ready");
-        server
+        self.node.namespace.fixed_api_server(&objects)
     }
 
     /// Starts the agent. Restarts it if it used the cached CIDR because the API server took over

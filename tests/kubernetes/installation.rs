@@ -1,15 +1,13 @@
 //! Tests that an installation that goes wrong reports the cause and the fix.
 
-use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Container, PYTHON, Process, Runtime, TestAgent, Testbed, one_agent, one_agent_with,
-    pod_prefixes, run_ok, script, wait_for,
+    AgentSetup, Container, Process, Runtime, TestAgent, Testbed, local_api_config, one_agent,
+    one_agent_with, pod_prefixes, run_ok, wait_for,
 };
-use crate::kubernetes::api_servers::local_api_config;
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
@@ -23,16 +21,6 @@ fn stopped_agent(bed: &mut Testbed, keys: &str) -> TestAgent {
     let (_, mut agent) = one_agent_with(bed, &setup);
     agent.stop();
     agent
-}
-
-fn serve(agent: &TestAgent, objects: &Value) -> Process {
-    let file = agent.directory.join("objects.json");
-    fs::write(&file, objects.to_string()).expect("written");
-    let mut command = agent.namespace.command(PYTHON);
-    command.arg(script("fixed_api.py")).arg(file);
-    let mut server = Process::start(command);
-    assert_eq!(server.line(), "ready");
-    server
 }
 
 #[test]
@@ -53,10 +41,9 @@ fn a_waiting_agent_gives_its_reason_to_status_and_the_plugin() {
         assert!(code == 11 && why.contains(words), "{code} {why}");
     };
     await_reason("chart value apiServers");
-    let _server = serve(
-        &agent,
-        &json!({ "nodes": [{ "metadata": { "name": agent.name } }] }),
-    );
+    let _server = agent
+        .namespace
+        .fixed_api_server(&json!({ "nodes": [{ "metadata": { "name": agent.name } }] }));
     await_reason("--allocate-node-cidrs");
     waiting.signal("-KILL");
     wait_for("the reason to expire", || {
@@ -85,7 +72,9 @@ fn an_uncalled_plugin_and_a_running_kube_proxy_are_reported() {
     ];
     let node =
         json!({ "metadata": { "name": agent.name }, "spec": { "podCIDRs": pod_prefixes(1) } });
-    let _server = serve(&agent, &json!({ "nodes": [node], "pods": pods }));
+    let _server = agent
+        .namespace
+        .fixed_api_server(&json!({ "nodes": [node], "pods": pods }));
     agent.start();
     wait_for("both problems", || {
         let (is_healthy, output) = agent.command("doctor");

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::common::{
-    AgentSetup, Container, Node, PYTHON, Process, Runtime, TestAgent, Testbed, addresses, rounds,
-    script, wait_for,
+    AgentSetup, Container, Node, Process, Runtime, TestAgent, Testbed, addresses, local_api_config,
+    rounds, wait_for,
 };
 
 const NODES: usize = 5_000;
@@ -17,7 +17,6 @@ const FEW_NODES: usize = 500;
 const PODS: usize = 100_000;
 const SERVICES: usize = 10_000;
 const POLICIES: usize = 2_000;
-const PORT: u16 = 6443;
 /// The number of pods created per minute. The same number is deleted per minute.
 const CHURN: u32 = 1_000;
 
@@ -42,13 +41,6 @@ fn seconds(ticks: u64) -> f64 {
 
 /// Configures the agent to watch the simulated API server. `keys` is added to `[kubernetes]`.
 fn use_api_server(bed: &Testbed, agent: &TestAgent, keys: &str) {
-    let directory = bed.directory.path();
-    let kubeconfig = directory.join("kubeconfig");
-    let text = format!(
-        "apiVersion: v1\nkind: Config\ncurrent-context: c\nclusters: [{{name: c, cluster: {{server: 'http://127.0.0.1:{PORT}'}}}}]\n\
-         users: [{{name: c, user: {{}}}}]\ncontexts: [{{name: c, context: {{cluster: c, user: c}}}}]\n"
-    );
-    fs::write(&kubeconfig, text).expect("written");
     let mut config = fs::read_to_string(agent.file()).expect("its configuration");
     for (before, after) in [
         ("10.244.1.0/24", "100.64.0.0/24"),
@@ -56,11 +48,7 @@ fn use_api_server(bed: &Testbed, agent: &TestAgent, keys: &str) {
     ] {
         config = config.replace(before, after);
     }
-    let kubernetes = format!(
-        "[kubernetes]\nkubeconfig = \"{}\"\nstate = \"{}\"\n{keys}\n",
-        kubeconfig.display(),
-        directory.display()
-    );
+    let kubernetes = local_api_config(bed.directory.path()) + keys + "\n";
     fs::write(agent.file(), config + &kubernetes).expect("written");
 }
 
@@ -77,16 +65,9 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
     };
     let mut agent = bed.agent_with(&node, &[], &[], &setup);
     agent.stop();
-    let words = format!(
-        "{PYTHON} {} --port {PORT} --own {} --nodes {nodes} --pods {pods} --services {services} --policies {policies}",
-        script("api.py"),
-        agent.name
-    );
-    let mut words = words.split(' ');
-    let mut command = node.namespace.command(words.next().expect("a program"));
-    command.args(words);
-    let mut api = Process::start_with_input(command);
-    assert_eq!(api.line(), "ready");
+    let sizes =
+        format!("--nodes {nodes} --pods {pods} --services {services} --policies {policies}");
+    let mut api = node.namespace.generated_api_server(&agent.name, &sizes);
     use_api_server(&bed, &agent, keys);
 
     let begin = Instant::now();

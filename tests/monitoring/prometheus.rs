@@ -9,7 +9,7 @@ use serde_json::Value;
 use viaduct_api::drops::DropVerdict;
 
 use crate::common::{
-    AgentSetup, CLUSTER, Namespace, Node, PYTHON, Process, TestAgent, Testbed, run_ok, script,
+    AgentSetup, CLUSTER, Namespace, Node, Process, TestAgent, Testbed, local_api_config, run_ok,
     wait_for,
 };
 
@@ -19,38 +19,21 @@ const API: &str = "http://127.0.0.1:9090/api/v1";
 /// Starts a mock API server for a small cluster. In that cluster, a network policy selects the pod
 /// that has this node's first pod address.
 fn api_server(bed: &Testbed, node: &Node) -> Process {
-    let words = format!(
-        "{} --own {} --nodes 2 --pods 2 --first 10.244.1.0",
-        script("api.py"),
-        bed.node_name(1)
-    );
-    let mut command = node.namespace.command(PYTHON);
-    command.args(words.split(' '));
-    let mut server = Process::start_with_input(command);
-    assert_eq!(server.line(), "ready");
-    server
+    let options = "--nodes 2 --pods 2 --first 10.244.1.0";
+    node.namespace
+        .generated_api_server(&bed.node_name(1), options)
 }
 
 /// Starts an agent with every feature that exports metrics.
 fn start_agent(bed: &mut Testbed, node: &Node) -> TestAgent {
-    let directory = bed.directory.path();
-    let kubeconfig = directory.join("kubeconfig");
-    fs::write(
-        &kubeconfig,
-        "apiVersion: v1\nkind: Config\ncurrent-context: c\n\
-         clusters: [{name: c, cluster: {server: 'http://127.0.0.1:6443'}}]\n\
-         users: [{name: c, user: {}}]\ncontexts: [{name: c, context: {cluster: c, user: c}}]\n",
-    )
-    .expect("written");
     let more = format!(
-        "{}[kubernetes]\nkubeconfig = \"{}\"\nstate = \"{}\"\nservices = true\n\
+        "{}{}services = true\n\
          [dns]\nupstreams = [\"192.0.2.250\"]\n\
          [load_balancer]\n[[load_balancer.pools]]\nname = \"public\"\naddresses = [\"192.0.2.100\"]\n\
          [[bgp.peers]]\nmy_asn = 65001\npeer_asn = 65000\npeer_address = \"192.0.2.250\"\n\
          [metrics]\n",
         bed.gossip(2, CLUSTER),
-        kubeconfig.display(),
-        directory.display()
+        local_api_config(bed.directory.path())
     );
     let (web, app) = (bed.pod(node, "web", 2), bed.pod(node, "app", 3));
     let agent = bed.agent_with(

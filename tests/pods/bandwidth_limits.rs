@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use viaduct_api::ports::Hook;
 
 use crate::common::{
-    self, AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
-    Testbed, VtepAnnotation, decode, rounds, vtep_mac, wait_for,
+    AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
+    Testbed, VtepAnnotation, decode, local_api_config, rounds, vtep_mac, wait_for,
 };
 
 const RATE: f64 = 20_000_000.0;
@@ -371,7 +371,8 @@ fn a_blocked_pod_gets_an_event() {
         "nodes": [{ "metadata": { "name": bed.node_name(1) } }],
         "pods": [{ "metadata": { "namespace": "shop", "name": "slow", "uid": "1234" } }],
     });
-    let (mut api_server, more) = bed.fixed_api_server(&node, &objects);
+    let mut api_server = node.namespace.fixed_api_server(&objects);
+    let more = local_api_config(bed.directory.path());
     let setup = AgentSetup {
         more: &more,
         environment: SHORT_TIMERS,

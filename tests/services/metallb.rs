@@ -1,12 +1,10 @@
 //! Tests of Services that have MetalLB's annotations and addresses.
 
-use std::fs;
-
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, PYTHON, Process, TestAgent, Testbed, VtepAnnotation, address_echo_server,
-    probe_addresses, script, wait_for,
+    AgentSetup, TestAgent, Testbed, VtepAnnotation, address_echo_server, local_api_config,
+    probe_addresses, wait_for,
 };
 
 const POOLS: &str = "services = true\n[load_balancer]\n\
@@ -105,11 +103,6 @@ fn deprecated_annotations_are_honoured_and_addresses_kept() {
 fn a_request_that_cannot_be_met_is_an_event() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
-    let directory = bed.directory.path().to_owned();
-    let write = |name: &str, value: &Value| {
-        fs::write(directory.join(name), value.to_string()).expect("written");
-        directory.join(name)
-    };
     let mut taken = service("metallb.io", 6);
     taken["metadata"]["uid"] = "1234".into();
     let objects = json!({
@@ -118,22 +111,8 @@ fn a_request_that_cannot_be_met_is_an_event() {
         }],
         "services": [service("metallb.io", 3), taken],
     });
-    let mut command = node.namespace.command(PYTHON);
-    command.arg(script("fixed_api.py"));
-    command.arg(write("objects.json", &objects));
-    let mut api = Process::start(command);
-    assert_eq!(api.line(), "ready");
-    let kubeconfig = json!({
-        "current-context": "test",
-        "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "test" } }],
-        "clusters": [{ "name": "test", "cluster": { "server": "http://127.0.0.1:6443" } }],
-        "users": [{ "name": "test", "user": {} }],
-    });
-    let more = format!(
-        "[kubernetes]\nkubeconfig = \"{}\"\nstate = \"{}\"\n{POOLS}",
-        write("kubeconfig", &kubeconfig).display(),
-        directory.display()
-    );
+    let mut api = node.namespace.fixed_api_server(&objects);
+    let more = local_api_config(bed.directory.path()) + POOLS;
     let setup = AgentSetup {
         more: &more,
         ..AgentSetup::default()
