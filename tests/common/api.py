@@ -239,6 +239,8 @@ def storm(count, seconds, path="/apis/discovery.k8s.io/v1/endpointslices"):
         app, other = n * 17 % SERVICES, (n * 170 + PODS // 2) % PODS
         now = endpoint_slice(app, [*range(app * ENDPOINTS, (app + 1) * ENDPOINTS - 1), other])
         tell(path, "MODIFIED", now)
+        if path not in KINDS:
+            json.dumps(now)  # A storm without a watch is the baseline, and must cost this server as much.
         time.sleep(max(0.0, began + seconds * (n + 1) / count - time.monotonic()))
 
 
