@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::panic::resume_unwind;
+use std::path::Path;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::thread;
 
@@ -18,17 +19,25 @@ use super::{run_ok, text, wait_for};
 /// A network namespace.
 #[derive(Clone)]
 pub struct Namespace {
+    /// A name in `/run/netns`, or an absolute path.
     pub name: String,
 }
 
 impl Namespace {
+    fn path(&self) -> String {
+        Path::new("/run/netns")
+            .join(&self.name)
+            .display()
+            .to_string()
+    }
+
     /// Builds a command that runs `program` in this namespace. The command uses nsenter, because
     /// `ip netns exec` would hide bpffs. Since nsenter execs the program, the child's PID is the
     /// program's PID.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command
-            .arg(format!("--net=/run/netns/{}", self.name))
+            .arg(format!("--net={}", self.path()))
             .arg("--")
             .arg(program);
         mark(&mut command);
@@ -57,7 +66,7 @@ impl Namespace {
     /// Calls `work` on a thread in this namespace. The sockets that it opens stay in the namespace.
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let run = || {
-            let path = format!("/run/netns/{}", self.name);
+            let path = self.path();
             let namespace = File::open(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
             setns(namespace, CloneFlags::CLONE_NEWNET).expect("a network namespace");
             work()

@@ -10,8 +10,8 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::common::{
-    Namespace, Node, PLUGINS, PYTHON, Process, TestAgent, Testbed, assert_no_container_state,
-    plugin, run_ok, script, vtep_mac, wait_for,
+    Namespace, Node, PLUGINS, Process, TestAgent, Testbed, Transport, assert_no_container_state,
+    plugin, run_ok, vtep_mac, wait_for,
 };
 
 /// The hostPort that maps to each container's port 80.
@@ -94,33 +94,23 @@ fn containers_reach_each_other<R: RuntimeDriver>(hosts: &[RuntimeHost; 2], runti
     let started: Vec<_> = (hosts.iter().zip(names))
         .map(|(host, name)| runtime.start(host, name))
         .collect();
-    let within = |started: &RunningContainer, args: &str| {
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", started.namespace));
-        command.args(args.split(' '));
-        command
-    };
-    let script = script("ports.py");
-    let servers = started.iter().map(|it| {
-        let mut server = Process::start(within(it, &format!("{PYTHON} {script} serve 80")));
-        assert_eq!(server.line(), "ready");
-        server
+    let containers = [0, 1].map(|n| Namespace {
+        name: started[n].namespace.clone(),
     });
-    let _servers: Vec<_> = servers.collect();
+    let _servers = containers.each_ref().map(|it| it.serve("server", &[80]));
     for (here, there, outside) in [(0, 1, "192.0.2.2"), (1, 0, "192.0.2.1")] {
         let addresses = addresses(&hosts[there], names[there]);
         assert_eq!(addresses.len(), 2, "IPv4 and IPv6");
         for address in addresses {
-            let ping = format!("ping -c 3 -i 0.2 -W 1 {address}");
-            run_ok(&mut within(&started[here], &ping));
-            for protocol in ["tcp", "udp"] {
-                let request = format!("{PYTHON} {script} ask {protocol} {address} 80");
-                run_ok(&mut within(&started[here], &request));
+            containers[here].run(&format!("ping -c 3 -i 0.2 -W 1 {address}"));
+            for transport in [Transport::Tcp, Transport::Udp] {
+                let replied = containers[here].gets_reply(transport, &address, 80);
+                assert!(replied, "{transport:?} to {address}");
             }
         }
         if R::SUPPORTS_HOST_PORTS {
-            let request = format!("{PYTHON} {script} ask tcp {outside} {HOST_PORT}");
-            hosts[here].node.namespace.run(&request);
+            let host = &hosts[here].node.namespace;
+            assert!(host.gets_reply(Transport::Tcp, outside, HOST_PORT));
         }
     }
     drop(removed);
