@@ -1,26 +1,22 @@
 //! TCP servers that reply with their own address and the client's, to reveal DNAT and SNAT.
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::thread::{self, JoinHandle, sleep};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread::{self, sleep};
 use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
-
-use super::{Namespace, Node, Pod};
+use super::peer::{WILDCARDS, bind};
+use super::{Namespace, Node, Pod, Server, Transport, socket_address};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The IPv4 and IPv6 listeners of a server, and their threads. Dropping the value closes them.
-pub struct AddressEchoServer(Vec<(Socket, JoinHandle<()>)>);
-
 /// Starts IPv4 and IPv6 servers on TCP port 8080 that reply with the connection's local and peer
 /// addresses.
-pub fn address_echo_server(at: &Namespace) -> AddressEchoServer {
-    let addresses = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    let servers = addresses.map(|address: IpAddr| {
-        let socket = at.enter(|| listen((address, 8080).into()).expect("a free port"));
+pub fn address_echo_server(at: &Namespace) -> Server {
+    let servers = WILDCARDS.map(|ip| {
+        let socket = at.enter(|| bind(Transport::Tcp, (ip, 8080).into()).expect("a free port"));
+        socket.listen(128).expect("a listener");
         let listener = TcpListener::from(socket.try_clone().expect("a descriptor"));
         let accept = thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
@@ -29,18 +25,7 @@ pub fn address_echo_server(at: &Namespace) -> AddressEchoServer {
         });
         (socket, accept)
     });
-    AddressEchoServer(servers.into())
-}
-
-fn listen(address: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(true)?;
-    }
-    socket.bind(&address.into())?;
-    socket.listen(128)?;
-    Ok(socket)
+    Server(servers.into())
 }
 
 fn reply(mut client: TcpStream) -> io::Result<u64> {
@@ -52,20 +37,10 @@ fn reply(mut client: TcpStream) -> io::Result<u64> {
     io::copy(&mut client, &mut io::sink())
 }
 
-impl Drop for AddressEchoServer {
-    fn drop(&mut self) {
-        for (socket, accept) in self.0.drain(..) {
-            // This makes the blocked accept(2) fail.
-            let _ = socket.shutdown(Shutdown::Both);
-            let _ = accept.join();
-        }
-    }
-}
-
 /// Connects once to an address echo server. Returns the server's own address and the client address
 /// that the server saw, or `None` if there is no reply.
 pub fn probe_addresses(from: &Namespace, to: &str, port: u16) -> Option<(String, String)> {
-    let target = SocketAddr::new(to.parse().expect("an IP address"), port);
+    let target = socket_address(to, port);
     let connect = || TcpStream::connect_timeout(&target, CONNECT_TIMEOUT);
     let mut server = from.enter(connect).ok()?;
     server.set_read_timeout(Some(READ_TIMEOUT)).ok()?;

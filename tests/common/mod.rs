@@ -56,9 +56,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-pub use address_echo::{
-    AddressEchoServer, address_echo_server, observed_source, probe_addresses, reaches,
-};
+pub use address_echo::{address_echo_server, observed_source, probe_addresses, reaches};
 pub use api_server::local_api_config;
 pub use cluster::{VtepAnnotation, pod_prefixes};
 pub use cni::{

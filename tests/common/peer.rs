@@ -22,7 +22,7 @@ pub const SMALL: usize = 128;
 /// How long a probe waits for its reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(300);
-const WILDCARDS: [IpAddr; 2] = [
+pub(super) const WILDCARDS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     IpAddr::V6(Ipv6Addr::UNSPECIFIED),
 ];
@@ -37,7 +37,7 @@ pub fn socket_address(ip: &str, port: u16) -> SocketAddr {
     SocketAddr::new(ip.parse().expect("an IP address"), port)
 }
 
-fn bind(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
+pub(super) fn bind(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
     let kind = match transport {
         Transport::Tcp => Type::STREAM,
         Transport::Udp => Type::DGRAM,
@@ -114,7 +114,7 @@ fn serve_udp(socket: &UdpSocket, name: &str) {
 }
 
 /// A server's sockets and their threads. Dropping it closes the ports, but not open connections.
-pub struct Server(Vec<(Socket, JoinHandle<()>)>);
+pub struct Server(pub(super) Vec<(Socket, JoinHandle<()>)>);
 
 impl Drop for Server {
     fn drop(&mut self) {

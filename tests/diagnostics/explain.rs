@@ -18,9 +18,9 @@ use viaduct_api::status::Status;
 use viaduct_encap::checksum;
 
 use crate::common::{
-    AddressEchoServer, AgentSetup, Container, LONG_HEARTBEAT, Namespace, Node, PYTHON, Pod,
-    Runtime, TestAgent, Testbed, VtepAnnotation, address_echo_server, addresses, capture,
-    probe_addresses, run_ok, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Namespace, Node, PYTHON, Pod, Runtime, Server,
+    TestAgent, Testbed, VtepAnnotation, address_echo_server, addresses, capture, probe_addresses,
+    run_ok, wait_for,
 };
 
 /// The offset of the IPv4 header in a pod's frame. The constants below are the offsets of fields in
@@ -37,7 +37,7 @@ struct ExplainRig {
     nodes: [Node; 2],
     pods: [Pod; 3],
     agents: [TestAgent; 2],
-    _servers: Vec<AddressEchoServer>,
+    _servers: Vec<Server>,
 }
 
 impl ExplainRig {

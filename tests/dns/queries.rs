@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::common::{
-    AddressEchoServer, AgentSetup, Container, Namespace, Node, Pod, Runtime, TestAgent, Testbed,
+    AgentSetup, Container, Namespace, Node, Pod, Runtime, Server, TestAgent, Testbed,
     VtepAnnotation, address_echo_server, probe_addresses, wait_for,
 };
 
@@ -18,7 +18,7 @@ struct DnsRig {
     agent: TestAgent,
     /// The backend pod of the `kube-dns` Service. It is used only for TCP.
     dns_pod: Pod,
-    _server: AddressEchoServer,
+    _server: Server,
 }
 
 fn start_agent(bed: &mut Testbed, node: &Node, pods: &[&Pod], slow_path: &str) -> TestAgent {

@@ -8,9 +8,8 @@ use viaduct_api::drops::DropVerdict;
 
 use crate::common::nftables::{path_with_fake_nft, path_without_nft, rewrites};
 use crate::common::{
-    AddressEchoServer, AgentSetup, Namespace, Node, PYTHON, Pod, TestAgent, Testbed,
-    VtepAnnotation, address_echo_server, clsact, observed_source, probe_addresses, run_ok,
-    wait_for,
+    AgentSetup, Namespace, Node, PYTHON, Pod, Server, TestAgent, Testbed, VtepAnnotation,
+    address_echo_server, clsact, observed_source, probe_addresses, run_ok, wait_for,
 };
 
 /// The last bytes of the external clients' addresses in 192.0.2.0/24.
@@ -32,7 +31,7 @@ struct Site {
     /// `veth-web` and `veth-db` run address echo servers. `veth-job` is a client.
     pods: [Pod; 3],
     outside: Namespace,
-    _servers: [AddressEchoServer; 2],
+    _servers: [Server; 2],
     bed: Testbed,
 }
 

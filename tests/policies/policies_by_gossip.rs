@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::common::{
-    AddressEchoServer, AgentSetup, CLUSTER, Container, Node, Pod, Runtime, TestAgent, Testbed,
+    AgentSetup, CLUSTER, Container, Node, Pod, Runtime, Server, TestAgent, Testbed,
     address_echo_server, reaches, wait_for,
 };
 
@@ -19,7 +19,7 @@ struct GossipPolicyCluster {
     agents: [TestAgent; 2],
     /// `web` and `other` on the first node, `db` on the second.
     pods: [Pod; 3],
-    _servers: AddressEchoServer,
+    _servers: Server,
     _nodes: [Node; 2],
     bed: Testbed,
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::bgp::routers::{Daemon, Router};
 use crate::common::{
-    AddressEchoServer, Namespace, Node, Pod, TestAgent, Testbed, Transport, VtepAnnotation,
+    Namespace, Node, Pod, Server, TestAgent, Testbed, Transport, VtepAnnotation,
     address_echo_server, observed_source, probe_addresses, responders, wait_for,
 };
 
@@ -22,7 +22,7 @@ struct LoadBalancerRig {
     pods: [Pod; 2],
     agents: Vec<TestAgent>,
     client: Namespace,
-    _servers: [AddressEchoServer; 2],
+    _servers: [Server; 2],
 }
 
 impl LoadBalancerRig {
