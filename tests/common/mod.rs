@@ -15,6 +15,7 @@ mod browser;
 mod cluster;
 mod cni;
 mod daemon;
+mod datagrams;
 pub mod devtools;
 mod doc_page;
 mod domain_cluster;
@@ -64,6 +65,7 @@ pub use cni::{
     one_agent_with, two_agents,
 };
 pub use daemon::TestAgent;
+pub use datagrams::{Receivers, Sender};
 pub use doc_page::{DocExample, DocPage};
 pub use domain_cluster::{KUBE_DNS, name_of};
 pub use gossip::{CLUSTER, write_key};
@@ -84,7 +86,7 @@ pub use service_topology::{SERVICE, expected_source};
 pub use spoofing::PayloadListener;
 pub use stream::Stream;
 pub use topology::{Topology, TopologyBuilder};
-pub use traffic::{PYTHON, capture, captured, captured_lengths, crowd, script};
+pub use traffic::{PYTHON, capture, captured, captured_lengths, script};
 pub use traffic_peer::TrafficPeer;
 pub use watchdog::prefix_of;
 

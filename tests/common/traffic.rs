@@ -294,11 +294,3 @@ pub fn capture(
     assert!(report.contains("\n0 packets dropped by kernel"), "{report}");
     capture
 }
-
-/// Runs the script `crowd.py` with the arguments `words`. The script either sends datagrams to many
-/// pods, or listens for datagrams in many pods.
-pub fn crowd(at: &Namespace, words: &[&str]) -> Process {
-    let mut command = at.command(PYTHON);
-    command.arg(script("crowd.py")).args(words);
-    Process::start_with_input(command)
-}

@@ -7,7 +7,8 @@ use std::time::Duration;
 use viaduct_api::drops::DropVerdict;
 
 use crate::common::{
-    Namespace, PYTHON, TestAttachMode, Topology, crowd, run_ok, script, vtep_mac, wait_for,
+    Namespace, PYTHON, Receivers, Sender, TestAttachMode, Topology, run_ok, script, vtep_mac,
+    wait_for,
 };
 
 /// Creates three pods and a host outside the cluster.
@@ -26,23 +27,10 @@ fn assert_isolated_without_table(mode: TestAttachMode) {
     let [web, db, far] = &shop.pods;
     let (host, agent) = (&shop.nodes[0].namespace, &mut shop.agents[0]);
     let others = [&web.namespace, &far.namespace, &outside];
-    let mut words = vec!["hear", "9000", &db.namespace.name];
-    words.extend(others.map(|it| &*it.name));
-    let mut receiver = crowd(host, &words);
-    assert_eq!(receiver.line(), "ready");
-    let _to_db = others.map(|it| crowd(it, &["say", "9000", &db.v4(), &db.v6()]));
-    let _from_db = crowd(
-        &db.namespace,
-        &[
-            "say",
-            "9000",
-            &web.v4(),
-            &web.v6(),
-            &far.v4(),
-            &far.v6(),
-            "192.0.2.50",
-        ],
-    );
+    let receivers = Receivers::new(others.into_iter().chain([&db.namespace]));
+    let _to_db = others.map(|it| Sender::paced(it, &[db.v4(), db.v6()]));
+    let targets = [web.v4(), web.v6(), far.v4(), far.v6(), "192.0.2.50".into()];
+    let _from_db = Sender::paced(&db.namespace, &targets);
     for direction in ["ingress", "egress"] {
         wait_for("the senders to start", || {
             let mut rows = agent.drops().drops.into_iter();
@@ -51,14 +39,10 @@ fn assert_isolated_without_table(mode: TestAttachMode) {
             })
         });
     }
-    let mut arrivals = || {
-        receiver.write("how many?\n");
-        receiver.line()
-    };
-    let mut assert_isolated = |fault: &str, when: &str| {
+    let assert_isolated = |fault: &str, when: &str| {
         host.run(fault);
         sleep(Duration::from_secs(1));
-        assert_eq!(arrivals(), "0", "{fault}, {when}");
+        assert_eq!(receivers.reached(), 0, "{fault}, {when}");
     };
     let has_table = || host.run("nft list tables").contains("viaduct");
 
@@ -76,11 +60,11 @@ fn assert_isolated_without_table(mode: TestAttachMode) {
     agent.stop();
     assert_isolated("nft flush ruleset", "after a successor's stop");
     agent.start();
-    assert_eq!(arrivals(), "0", "during a start");
+    assert_eq!(receivers.reached(), 0, "during a start");
 
     shop.bed.remove_manifest("policy.yaml");
     // Three pods over both families, and the host outside over IPv4.
-    wait_for("all streams to arrive", || arrivals() == "7");
+    wait_for("all streams to arrive", || receivers.reached() == 7);
 }
 
 #[test]
@@ -158,13 +142,11 @@ fn vxlan_does_not_bypass_the_interlock() {
         shop.isolate_db("", "policyTypes: [Egress]");
         let [web, db, _] = &shop.pods;
         let (host, agent) = (&shop.nodes[0].namespace, &shop.agents[0]);
-        let mut receiver = crowd(host, &["hear", "9000", &web.namespace.name]);
-        assert_eq!(receiver.line(), "ready");
-        let mut arrives = |from: &Namespace| {
+        let receivers = Receivers::new([&web.namespace]);
+        let arrives = |from: &Namespace| {
             run_ok(from.command(PYTHON).args(["-c", TUNNEL, &vtep_mac(1)]));
             sleep(Duration::from_millis(500));
-            receiver.write("how many?\n");
-            receiver.line() != "0"
+            receivers.reached() != 0
         };
         agent.signal("-STOP");
         host.run("nft flush ruleset");

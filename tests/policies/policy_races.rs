@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Container, LONG_HEARTBEAT, Pod, Runtime, TestAgent, TestAttachMode, Topology,
-    TopologyBuilder, crowd, plugin, socket_address, wait_for,
+    AgentSetup, Container, LONG_HEARTBEAT, Pod, Receivers, Runtime, Sender, TestAgent,
+    TestAttachMode, Topology, TopologyBuilder, plugin, socket_address, wait_for,
 };
 
 /// The kubelet's default limit of pods per node.
@@ -49,18 +49,10 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
     };
     let cluster: Topology<2> = hosts.start([(1, "web"), (2, "far")], &setup);
     let (nodes, agents, others) = (&cluster.nodes, &cluster.agents, &cluster.pods);
-    let names = namespaces.iter().map(|it| &*it.name);
-    let mut receiver = crowd(
-        &nodes[0].namespace,
-        &["hear", "9000"]
-            .into_iter()
-            .chain(names)
-            .collect::<Vec<_>>(),
-    );
-    assert_eq!(receiver.line(), "ready");
-    let words = ["say", "9000"].into_iter();
-    let words: Vec<_> = words.chain(addresses.iter().map(|it| &**it)).collect();
-    let _senders = others.each_ref().map(|it| crowd(&it.namespace, &words));
+    let receivers = Receivers::new(&namespaces);
+    let _senders = others
+        .each_ref()
+        .map(|it| Sender::paced(&it.namespace, &addresses));
 
     let all: Vec<_> = (namespaces.iter().zip(&addresses).enumerate())
         .map(|(n, (inside, address))| {
@@ -87,15 +79,12 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
         3,
         "its host reaches it"
     );
-    let mut arrivals = || {
-        receiver.write("how many?\n");
-        receiver.line()
-    };
     sleep(Duration::from_secs(1));
-    assert_eq!(arrivals(), "0", "pods received denied packets");
+    assert_eq!(receivers.reached(), 0, "pods received denied packets");
     cluster.bed.remove_manifest("policy.yaml");
-    let all = PODS.to_string();
-    wait_for("all pods to receive packets", || arrivals() == all);
+    wait_for("all pods to receive packets", || {
+        receivers.reached() == PODS
+    });
 }
 
 /// An allowed port and a denied port.
@@ -197,13 +186,11 @@ fn denied_stream_never_arrives() {
     shop.isolate_db("", "policyTypes: [Ingress]");
     let agent = &mut shop.agents[0];
     let host = &shop.nodes[0].namespace;
-    let mut receiver = crowd(host, &["hear", "9000", &db.namespace.name]);
-    assert_eq!(receiver.line(), "ready");
-    let _senders = [web, far].map(|it| crowd(&it.namespace, &["say", "9000", &db.v4()]));
-    let mut assert_nothing_received = |when: &str| {
+    let receivers = Receivers::new([&db.namespace]);
+    let _senders = [web, far].map(|it| Sender::paced(&it.namespace, &[db.v4()]));
+    let assert_nothing_received = |when: &str| {
         sleep(Duration::from_secs(2));
-        receiver.write("how many?\n");
-        assert_eq!(receiver.line(), "0", "a denied packet arrived {when}");
+        assert_eq!(receivers.reached(), 0, "a denied packet arrived {when}");
     };
     assert_nothing_received("while its agent runs");
     agent.signal("-STOP");
@@ -227,10 +214,7 @@ fn denied_stream_never_arrives() {
     agent.start();
     assert_nothing_received("after the next start");
     shop.bed.remove_manifest("policy.yaml");
-    wait_for("the stream to arrive", || {
-        receiver.write("how many?\n");
-        receiver.line() == "1"
-    });
+    wait_for("the stream to arrive", || receivers.reached() == 1);
 }
 
 /// ICMP errors caused by allowed egress packets reach a pod that denies all ingress.

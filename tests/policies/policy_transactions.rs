@@ -3,41 +3,7 @@
 
 use std::fs;
 
-use crate::common::{Namespace, Process, TestAttachMode, Topology, crowd, wait_for};
-
-/// Four UDP floods. Two go from `veth-web` to `veth-db`, one goes from `veth-db` to `veth-web`, and
-/// one goes from `veth-db` to an external host.
-struct Floods {
-    receiver: Process,
-    _senders: [Process; 2],
-}
-
-impl Floods {
-    fn start(shop: &Topology<3>) -> Self {
-        let [web, db, _] = &shop.pods;
-        let names = [&web.namespace, &db.namespace, &shop.outside].map(|it| &*it.name);
-        let words = [&["hear", "9000"][..], &names].concat();
-        let mut receiver = crowd(&shop.nodes[0].namespace, &words);
-        assert_eq!(receiver.line(), "ready");
-        let mut senders = [
-            crowd(&web.namespace, &["flood", "9000", &db.v4(), &db.v6()]),
-            crowd(&db.namespace, &["flood", "9000", &web.v6(), "192.0.2.50"]),
-        ];
-        for sender in &mut senders {
-            assert_eq!(sender.line(), "ready");
-        }
-        Self {
-            receiver,
-            _senders: senders,
-        }
-    }
-
-    /// Returns how many of the four floods have delivered a packet.
-    fn arrived(&mut self) -> String {
-        self.receiver.write("how many?\n");
-        self.receiver.line()
-    }
-}
+use crate::common::{Namespace, Receivers, Sender, TestAttachMode, Topology, wait_for};
 
 /// Returns a policy spec that allows one UDP port in both directions.
 fn allow_only_port(port: u16) -> String {
@@ -91,7 +57,10 @@ fn chain_is_filled_before_an_element_jumps_to_it() {
 fn no_packet_passes_while_the_table_comes_and_goes() {
     let mut shop = Topology::shop(TestAttachMode::FastPath, "");
     shop.isolate_db("", &allow_only_port(20_000));
-    let mut floods = Floods::start(&shop);
+    let [web, db, _] = &shop.pods;
+    let receivers = Receivers::new([&web.namespace, &db.namespace, &shop.outside]);
+    let _to_db = Sender::flood(&web.namespace, &[db.v4(), db.v6()]);
+    let _from_db = Sender::flood(&db.namespace, &[web.v6(), "192.0.2.50".into()]);
     shop.agents[0].kill();
     let host = &shop.nodes[0].namespace;
     let file = shop.bed.manifests().with_file_name("ruleset.nft");
@@ -100,10 +69,10 @@ fn no_packet_passes_while_the_table_comes_and_goes() {
     let restore = format!("nft -f {}", file.display());
     for command in [&restore, "nft flush ruleset", &restore].repeat(25) {
         host.run(command);
-        assert_eq!(floods.arrived(), "0", "after {command}");
+        assert_eq!(receivers.reached(), 0, "after {command}");
     }
     shop.agents[0].start();
-    assert_eq!(floods.arrived(), "0", "after an agent's start");
+    assert_eq!(receivers.reached(), 0, "after an agent's start");
     shop.bed.remove_manifest("policy.yaml");
-    wait_for("all floods to arrive", || floods.arrived() == "4");
+    wait_for("all floods to arrive", || receivers.reached() == 4);
 }
