@@ -1,6 +1,7 @@
 //! One-way UDP traffic, which shows a leak in one direction even if the reply would be denied.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread::{self, sleep};
 use std::time::Duration;
@@ -63,5 +64,47 @@ impl Sender {
             }
         });
         Self { _running: running }
+    }
+}
+
+/// Sends from each of a namespace's addresses to many targets, and receives on the same ports.
+pub struct Mesh {
+    senders: Vec<UdpSocket>,
+    receivers: Vec<UdpSocket>,
+    targets: Vec<SocketAddr>,
+}
+
+impl Mesh {
+    pub fn new(at: &Namespace, own: &[IpAddr], others: &[IpAddr], ports: &[u16]) -> Self {
+        let ends = |ip: IpAddr| ports.iter().map(move |port| SocketAddr::new(ip, *port));
+        let sender = |ip: &IpAddr| UdpSocket::bind((*ip, 0)).expect("a local address");
+        at.enter(|| Self {
+            senders: own.iter().map(sender).collect(),
+            receivers: own.iter().copied().flat_map(ends).map(receiver).collect(),
+            targets: others.iter().copied().flat_map(ends).collect(),
+        })
+    }
+
+    pub fn send(&self) {
+        for socket in &self.senders {
+            let is_ipv6 = socket.local_addr().expect("an address").is_ipv6();
+            for target in self.targets.iter().filter(|it| it.is_ipv6() == is_ipv6) {
+                socket.send_to(b"x", target).expect("a route");
+            }
+            // A longer burst could overflow a queue.
+            sleep(Duration::from_millis(2));
+        }
+    }
+
+    /// Returns the datagrams received since the last call, each as `FROM TO PORT`.
+    pub fn take(&self) -> BTreeSet<String> {
+        let mut datagrams = BTreeSet::new();
+        for socket in &self.receivers {
+            let to = socket.local_addr().expect("an address");
+            while let Ok((_, from)) = socket.recv_from(&mut [0]) {
+                datagrams.insert(format!("{} {} {}", from.ip(), to.ip(), to.port()));
+            }
+        }
+        datagrams
     }
 }

@@ -65,7 +65,7 @@ pub use cni::{
     one_agent_with, two_agents,
 };
 pub use daemon::TestAgent;
-pub use datagrams::{Receivers, Sender};
+pub use datagrams::{Mesh, Receivers, Sender};
 pub use doc_page::{DocExample, DocPage};
 pub use domain_cluster::{KUBE_DNS, name_of};
 pub use gossip::{CLUSTER, write_key};

@@ -14,8 +14,8 @@ use viaduct_ir::{Policies, Protocol};
 use viaduct_policy::policies;
 
 use crate::common::{
-    AgentSetup, Namespace, Node, PYTHON, Process, TestAgent, TestAttachMode, Testbed, Topology,
-    VtepAnnotation, decode, script, wait_for,
+    AgentSetup, Mesh, Namespace, Node, TestAgent, TestAttachMode, Testbed, Topology,
+    VtepAnnotation, decode, wait_for,
 };
 
 /// The number of pods in each `SimulatedPods`. Each pod has an IPv4 and an IPv6 address.
@@ -58,25 +58,9 @@ impl SimulatedPods {
         )
     }
 
-    fn exchange_with(&self, other: &Self) -> Process {
-        exchange(&self.namespace, &self.addresses, &other.addresses, &PORTS)
+    fn exchange_with(&self, other: &Self) -> Mesh {
+        Mesh::new(&self.namespace, &self.addresses, &other.addresses, &PORTS)
     }
-}
-
-/// Starts a process that sends datagrams from each address in `own` to each address in `others`.
-/// The process also receives datagrams.
-fn exchange(at: &Namespace, own: &[IpAddr], others: &[IpAddr], ports: &[u16]) -> Process {
-    fn joined(all: &[impl ToString]) -> String {
-        let all: Vec<_> = all.iter().map(ToString::to_string).collect();
-        all.join(",")
-    }
-    let mut command = at.command(PYTHON);
-    command
-        .arg(script("everybody.py"))
-        .args([joined(own), joined(others), joined(ports)]);
-    let mut process = Process::start_with_input(command);
-    assert_eq!(process.line(), "ready");
-    process
 }
 
 /// Returns whether `viaduct policy why` reports that the policies allow this datagram.
@@ -257,7 +241,7 @@ fn kernel_enforces_the_compiled_policies() {
     };
     let agent = bed.agent_with(&node, &[], &[], &setup);
     let [left, right] = &groups;
-    let mut processes = [left.exchange_with(right), right.exchange_with(left)];
+    let meshes = [left.exchange_with(right), right.exchange_with(left)];
     let (mut pairs, mut open) = (0, 0);
     for round in 0..crate::common::rounds(8, 25) {
         let own = (0..rng.random_range(0..4))
@@ -275,14 +259,8 @@ fn kernel_enforces_the_compiled_policies() {
         let mut differences = String::new();
         let mut tries = 0;
         wait_for(&format!("round {round} of {rules}"), || {
-            for process in &mut processes {
-                process.write("send\n");
-                assert_eq!(process.line(), "sent");
-            }
-            for (process, datagrams) in processes.iter_mut().zip(&mut received) {
-                process.write("heard\n");
-                *datagrams = serde_json::from_str(&process.line()).expect("JSON");
-            }
+            meshes.iter().for_each(Mesh::send);
+            received = meshes.each_ref().map(Mesh::take);
             tries += 1;
             if tries > 10 {
                 let differs = wanted
@@ -358,15 +336,11 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
     let all: BTreeSet<_> = clients.iter().flat_map(|(_, it)| it).copied().collect();
     let allowed: BTreeSet<_> = own.iter().chain(&remote[..1]).copied().collect();
     let denied = &all - &allowed;
-    let mut senders = clients.map(|(at, sources)| exchange(at, &sources, &targets, &[80]));
-    let mut receiver = exchange(&db.namespace, &targets, &targets, &[80]);
-    let mut delivered = || -> BTreeSet<IpAddr> {
-        for sender in &mut senders {
-            sender.write("send\n");
-            assert_eq!(sender.line(), "sent");
-        }
-        receiver.write("heard\n");
-        let datagrams: Vec<String> = serde_json::from_str(&receiver.line()).expect("JSON");
+    let senders = clients.map(|(at, sources)| Mesh::new(at, &sources, &targets, &[80]));
+    let receiver = Mesh::new(&db.namespace, &targets, &targets, &[80]);
+    let delivered = || -> BTreeSet<IpAddr> {
+        senders.iter().for_each(Mesh::send);
+        let datagrams = receiver.take();
         let sources = datagrams
             .iter()
             .map(|it| it.split(' ').next()?.parse().ok());
