@@ -69,25 +69,8 @@ impl IngressSite {
         self.bed.directory.path().to_owned()
     }
 
-    /// Runs curl, and returns the status and body, or `None` if curl fails.
     pub fn curl(&self, arguments: &[&str]) -> Option<(u16, String)> {
-        let mut command = self.namespace.command("curl");
-        command.args([
-            "--silent",
-            "--show-error",
-            "--noproxy",
-            "*",
-            "--max-time",
-            "60",
-        ]);
-        command
-            .args(["--write-out", "\n%{http_code}"])
-            .args(arguments);
-        let output = command.output().expect("curl runs");
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        let (body, status) = stdout.rsplit_once('\n')?;
-        let status = status.parse().ok().filter(|_| output.status.success());
-        Some((status?, body.to_owned()))
+        self.namespace.curl(arguments)
     }
 
     /// Sends an HTTP request for `host` through the ingress proxy. Returns the request as the
