@@ -7,15 +7,17 @@ use std::path::Path;
 use super::shell;
 
 /// The manual's pages that are not directly in `docs/`.
-const OTHER_PAGES: [&str; 9] = [
+const OTHER_PAGES: [&str; 11] = [
     "README.md",
     "CHANGELOG.md",
     "SECURITY.md",
     "CONTRIBUTING.md",
     "examples/README.md",
     "docs/internals/architecture.md",
+    "docs/internals/benchmarks.md",
     "docs/internals/datapath.md",
     "docs/internals/gossip-protocol.md",
+    "docs/internals/state.md",
     "docs/internals/testing.md",
 ];
 

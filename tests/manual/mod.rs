@@ -13,6 +13,8 @@ mod shell;
 mod snippets;
 mod troubleshooting;
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::process::Command;
 
 use serde_json::json;
@@ -22,6 +24,19 @@ use crate::common::run_ok;
 #[track_caller]
 fn assert_none(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}\n", problems.join("\n"));
+}
+
+/// Counts like `wc -w`. The generated references and `docs/internals/` are exempt.
+#[test]
+fn the_operators_pages_have_at_most_24_000_words() {
+    let mut pages: BTreeSet<_> = markdown::blocks().into_iter().map(|it| it.page).collect();
+    pages.retain(|page| match page.strip_prefix("docs/") {
+        Some(name) => !name.contains('/') && !matches!(name, "cli.md" | "configuration.md"),
+        None => matches!(page.as_str(), "README.md" | "CHANGELOG.md"),
+    });
+    let texts = pages.iter().map(|it| fs::read_to_string(it).expect(it));
+    let words: usize = texts.map(|it| it.split_whitespace().count()).sum();
+    assert!(words <= 24_000, "{words} words in {pages:?}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Checks the `status` and `explain` examples of the manual, and the JSON fields that
-//! docs/operations.md lists.
+//! docs/cli.md lists.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::common::{AgentSetup, DocPage, Node, Pod, TestAgent, Testbed, VtepAnnotation, wait_for};
 
 const PAGE: DocPage = DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md"));
+const CLI: DocPage = DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/cli.md"));
 const TROUBLESHOOTING: DocPage =
     DocPage(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring.md"));
 
@@ -133,7 +134,7 @@ fn documented_json_fields_exist() {
     let (ok, output) = a.command(route);
     assert!(ok, "{output}");
     wait_for("a problem", || !a.status().problems.is_empty());
-    let page = PAGE.text();
+    let page = CLI.text();
     for (command, args) in [
         ("status", "status"),
         ("interfaces", "interfaces"),

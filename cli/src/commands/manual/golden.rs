@@ -22,6 +22,30 @@ the cluster, and `viaduct kubectl` is the same command. Every command accepts `-
 Commands that query an agent share these options.
 ";
 
+const JSON_OUTPUT: &str = r#"
+## JSON output
+
+The field names of `-o json` are stable, and releases may add more. A field that does not apply is
+null or absent. The types in [`control/api/src/`](../control/api/src) describe the replies, with
+[some fields renamed](#json-names). These are the main fields:
+
+| Command | Fields |
+|---|---|
+| `status` | `ready`; `problems` with `subject`, `text` and `fix` |
+| `interfaces` | `total` for all datapaths; `rx_packets` and `tx_packets` for workers |
+| `routes` | `prefix`, `vtep`, `state`, `source`, `pod_mtu` |
+| `drops` | `packets`, `reason`, `verdict` |
+| `services` | `address`, `backends`, `pods` |
+| `peers` | `node`, `state`, `prefixes`; `rejected` announcements |
+| `doctor` | `healthy`; `paths` with their `state` |
+| `explain` | `verdict`, `steps`, `datapath` |
+| `top` | `underlay`, `pods` and `nodes`, with the rates `from` and `to` |
+| `policy why` | `allowed`; `ends` with a suggested `missing_rule` |
+
+`flows --follow` and `trace` print one object per line. A line `{"lost": N}` means that N packets
+were skipped.
+"#;
+
 const OLD_NAMES: &str = "
 ## Old names
 
@@ -177,6 +201,7 @@ fn cli_page() {
     let mut page = format!("{INTRODUCTION}{}", table(&common));
     describe(&mut page, "viaduct", &Cli::command(), &common);
     describe(&mut page, PLUGIN, &KubectlPlugin::command(), &common);
+    page += JSON_OUTPUT;
     page += OLD_NAMES;
     for command in Cli::command().get_subcommands() {
         for old in command.get_all_aliases() {

@@ -1,5 +1,5 @@
 //! Builds the replies of read-only requests, and the metrics, from a `ReportView` of the agent. The
-//! `viaduct-api` crate defines the replies, and docs/operations.md documents their JSON fields.
+//! `viaduct-api` crate defines the replies, and docs/cli.md documents their JSON fields.
 
 mod age;
 mod bandwidth;

@@ -3,7 +3,7 @@
 //! Peers are counted before they are copied. The Services of other namespaces have a budget of
 //! their own, so that their owners cannot get a policy refused. Beyond that budget, nothing is
 //! copied: all deny rules of a namespace share one set with the omitted namespaces' endpoints.
-//! If that set would be too large, a few prefixes cover the endpoints instead.
+//! Beyond 250,000 endpoints, up to 32 prefixes per IP family cover them instead.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};

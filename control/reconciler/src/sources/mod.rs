@@ -9,7 +9,7 @@
 //!
 //! The precedence is: this node's own prefixes and pods, the file, commands, then announcements as
 //! ranked in `claims` and `addresses`. docs/internals/gossip-protocol.md describes the rules, and
-//! docs/operations.md how Kubernetes changes them.
+//! docs/internals/state.md how Kubernetes changes them.
 
 mod addresses;
 mod allowlist;
