@@ -154,11 +154,11 @@ fn format_summary(worse: &[String], better: usize, differences: &[String]) -> St
     if !differences.is_empty() {
         let _ = writeln!(
             text,
-            "The baseline was counted elsewhere, so nothing fails here:\n  {}",
+            "NOT CHECKED: the baseline is from another toolchain or CPU\n  {}",
             differences.join("\n  ")
         );
     }
-    if worse.is_empty() && better == 0 {
+    if worse.is_empty() && better == 0 && differences.is_empty() {
         let _ = writeln!(
             text,
             "All within {:.0} % of the baseline.",

@@ -34,7 +34,7 @@ def report_memory(memory, minutes):
     detail = f"{worst.name}, {worst.warm / 1024:.1f} to {worst.last / 1024:.1f} MiB"
     is_evaluated = minutes >= MIN_MINUTES
     limit = f"; limit {LIMIT_PERCENT} %, at least {MIN_LEAK_KB} kB"
-    detail += limit if is_evaluated else f"; no limit in a run below {MIN_MINUTES} minutes"
+    detail += limit if is_evaluated else f"; NOT CHECKED in a run below {MIN_MINUTES} minutes"
     return ("Memory growth", f"{worst.percent:+.1f} %", detail), is_evaluated and worst.is_leak
 
 

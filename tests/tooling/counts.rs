@@ -86,6 +86,11 @@ fn different_compiler_is_reported_without_failing() {
         comparison.text
     );
     assert!(comparison.text.contains("+100.0 %"), "{}", comparison.text);
+
+    now.instructions.clone_from(&before.instructions);
+    let text = now.compare_with(&before, true).text;
+    assert!(text.starts_with("NOT CHECKED: "), "{text}");
+    assert!(!text.contains("All within"), "{text}");
 }
 
 #[test]
