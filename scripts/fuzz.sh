@@ -18,7 +18,7 @@ fuzz() { # SECONDS|keep|seed TARGET...
     done
     # The wrapper instruments only our own crates, and Cargo keeps them apart from the plain ones.
     # --workspace and --examples select the features that the tests have, so their dependencies are reused.
-    RUSTC_WORKSPACE_WRAPPER=$PWD/fuzz/instrument.sh cargo build --workspace --locked --examples \
+    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/fuzz/instrument.sh cargo build --workspace --locked --examples \
         --bin viaduct-fuzz --features viaduct-fuzz/libfuzzer "${optimised[@]}"
     export -f fuzz_target
     printf '%s\n' "${targets[@]}" | xargs -P 2 -n 1 bash -c 'fuzz_target "$@"' - "$1" || die "fuzzing failed"

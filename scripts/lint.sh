@@ -30,12 +30,13 @@ dependencies() {
 
 # Runs every linter, and stops at the first that fails.
 lint() {
-    prepare shellcheck python3-venv
+    need_build git python3 shellcheck
+    python3 -c "import ensurepip" 2>/dev/null || install python3-venv
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
     mapfile -t scripts < <(git ls-files dev .ci '*.sh' ':!scripts' deploy/debian/{postinst,prerm,postrm})
-    # The files in scripts/ share variables, so they are checked as parts of ./dev.
-    shellcheck --external-sources --check-sourced "${scripts[@]}"
+    # The sourced files in scripts/ share variables, so they are checked as parts of ./dev.
+    shellcheck --external-sources --check-sourced "${scripts[@]}" scripts/{apt,cargo-runner,libtest,privileged}.sh
     lint_python
     dependencies
 }

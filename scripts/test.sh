@@ -53,8 +53,15 @@ run_tests() {
         tool helm
         exec python3 -B tests/platforms "$@"
         ;;
+    all | arm64 | cargo-install | cgroup-v2 | dns | dpdk | kernel-wireguard | mixed | netfilter) setup ;;
+    old-kernel | package | release | runtimes | verifiers | zero-copy) setup ;;
+    "") setup_tests ;;
+    *)
+        # The runner installs the programs that the selected tests turn out to need.
+        need_build python3
+        if scripts/privileged.sh; then need_privileges; fi
+        ;;
     esac
-    setup
     case "${1:-}" in
     old-kernel) old_kernel "${@:2}" ;;
     verifiers) emulated_tests amd64 "${2:-bookworm}" "" '^viaduct_router$' the_verifier_accepts --lib ;;

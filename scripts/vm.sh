@@ -39,7 +39,9 @@ zero_copy() { # TEST_NAME...
 }
 
 arm64_tests() { # [unit|e2e [TEST_NAME...]]
-    local guest=(arm64 trixie "libelf1t64 bpftool ca-certificates ethtool iproute2 iputils-ping mount nftables openssl procps python3 socat")
+    local packages=(libelf1t64 bpftool ca-certificates conntrack curl ethtool iproute2 iputils-ping jq mount nftables
+        openssl procps python3 socat tcpdump)
+    local guest=(arm64 trixie "${packages[*]}")
     local names=${*:2}
     case ${1:-} in
     unit) emulated_tests "${guest[@]}" '^viaduct' "$names" --lib --bins ;;

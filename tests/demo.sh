@@ -7,8 +7,6 @@
 # VIADUCT_BIN, VIADUCT_CNI_BIN  the programs (default: the debug builds in target/)
 # VIADUCT_DEMO_PREFIX           starts the names of namespaces and directories (default: viaduct-)
 # VIADUCT_DEMO_PARENT           holds the run directory (default: /run) and the map (target/)
-#
-# Debian packages: curl iproute2 iputils-ping jq nftables openssl socat. None starts a service.
 set -Eeuo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "$(readlink -f "$0")")/.."

@@ -1,7 +1,10 @@
 #!/usr/bin/env python3
 """Builds the tests and runs each in a process of its own, several at once. `./dev test` calls it.
 
-The last line is "P passed, F failed". The exit code is 0 if nothing failed.
+A test that lacks root or a program skips itself (tests/common/needs.rs). The runner then has
+`./dev setup` provide that, and runs the test again, through sudo if necessary.
+
+The last line is "P passed, F failed", and ", S skipped" if any were. The exit code is 0 if nothing failed.
 """
 
 import argparse
@@ -12,6 +15,7 @@ import itertools
 import json
 import multiprocessing.connection
 import os
+import pickle
 import re
 import shlex
 import signal
@@ -162,7 +166,6 @@ KERNEL_FEATURES = {
         "matrix::remaining_pairs",
         "matrix::subset",
         "pods::source_grants::required_encryption",
-        "router/src::bpf::tests::the_verifier_accepts_the_encryption",
         "tunnels::narrow_path::node_port_uploads_pass_with_encryption",
     ),
     ("direct server return", "6.6"): (
@@ -208,6 +211,8 @@ BENCHMARKS = [
     *("bfd", "bgp", "domains", "map", "publication", "update"),
 ]
 SLOW_CHECKS += [f"env VIADUCT_BENCH_SMOKE=1 ./dev bench {it}" for it in BENCHMARKS]
+# The environment variables that tests keep under sudo.
+SUDO_VARIABLES = r"PATH$|UPDATE_GOLDEN$|VIADUCT_|PROPTEST_|RUST_"
 # Keeps one CPU busy until its standard input is closed, so it cannot outlive the runner.
 SPIN = "import select, sys\nwhile not select.select([sys.stdin], [], [], 0)[0]: sum(range(100000))"
 
@@ -244,6 +249,18 @@ class Result:
     seconds: float
     cpu_seconds: float
     output: str
+    # The reason, if the test was skipped.
+    skipped: str | None = None
+
+    @property
+    def failed(self) -> bool:
+        return not self.passed and not self.skipped
+
+    @property
+    def needs(self) -> set[str]:
+        """Returns what `./dev setup` must provide for the test to run: root, or programs."""
+        match = re.fullmatch(r"needs (?:(root)|programs: (.*))", self.skipped or "")
+        return set((match[1] or match[2]).split()) if match else set()
 
 
 class Run:
@@ -290,7 +307,11 @@ class Run:
             output += f"\ntimed out after {timeout:g} s\n" if seconds > timeout else f"\nkilled by signal {-code}\n"
         # libtest also exits with 0 when it ran nothing, or when the test called exit(0).
         passed = code == 0 and (not self.test.libtest or "test result: ok. 1 passed" in output)
-        return Result(self.test, passed, seconds, usage.ru_utime + usage.ru_stime, output)
+        # A skip that follows a panic does not hide it.
+        skip_code, pattern = (101, "^SKIPPED: (.*)|panicked at") if self.test.libtest else (0, "^(NOT CHECKED: .*)")
+        marker = re.search(pattern, output, re.MULTILINE)
+        skipped = marker[1] if marker and code == skip_code else None
+        return Result(self.test, passed and not skipped, seconds, usage.ru_utime + usage.ru_stime, output, skipped)
 
 
 def schedule(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
@@ -311,6 +332,66 @@ def schedule(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
         # Each test's watchdog removes its namespaces.
         for run in running:
             run.kill()
+
+
+def run_phases(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
+    yield from schedule([test for test in tests if not test.name.startswith(EXCLUSIVE)], jobs, timeout)
+    yield from schedule([test for test in tests if test.name.startswith(EXCLUSIVE)], 1, timeout)
+
+
+def run_with_sudo(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
+    """Runs the tests in a second runner under sudo, which neither builds nor writes logs."""
+    variables = {name: value for name, value in os.environ.items() if re.match(SUDO_VARIABLES, name)}
+    command = ["sudo", sys.executable, "-B", __file__, "--worker"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        pending = list(tests)
+        with contextlib.suppress(BrokenPipeError, EOFError):
+            with worker.stdin:
+                pickle.dump((variables, tests, jobs, timeout), worker.stdin)
+            while pending:
+                result = pickle.load(worker.stdout)
+                pending.remove(result.test)
+                yield result
+    yield from (Result(test, False, 0, 0, "the runner under sudo ended early") for test in pending)
+
+
+def sudo_worker() -> int:
+    variables, *work = pickle.load(sys.stdin.buffer)
+    os.environ.update(variables, PYTHONDONTWRITEBYTECODE="1")
+    with contextlib.closing(run_phases(*work)) as results:
+        for result in results:
+            pickle.dump(result, sys.stdout.buffer)
+            sys.stdout.buffer.flush()
+    return 0
+
+
+def provide(*needs: str) -> bool:
+    return subprocess.run([ROOT / "dev", "setup", *needs], check=False).returncode == 0
+
+
+def run_with_setup(tests: list[Test], jobs: int, timeout: float) -> Iterator[Result]:
+    """Runs the tests, and again those that needed root or a program. Each need is requested once."""
+    requested: set[str] = set()
+    batches = [(run_phases, tests)]
+    while batches:
+        run, tests = batches.pop()
+        waiting = []
+        with contextlib.closing(run(tests, jobs, timeout)) as results:
+            for result in results:
+                if result.needs - requested:
+                    waiting.append(result)
+                else:
+                    yield result
+        for_root = [it for it in waiting if "root" in it.needs]
+        if for_root and run is run_phases and provide("root"):
+            batches.append((run_with_sudo, [it.test for it in for_root]))
+        elif for_root:
+            requested.add("root")
+            yield from for_root
+        if programs := {need for it in waiting for need in it.needs} - requested - {"root"}:
+            provide(*sorted(programs))
+            requested |= programs
+            batches.append((run, [it.test for it in waiting if "root" not in it.needs]))
 
 
 def is_e2e(name: str) -> bool:
@@ -421,6 +502,9 @@ def busy_cpus(count: int) -> Iterator[None]:
 
 def report(result: Result, show_output: bool) -> None:
     """Prints a result. The output of a failed test is also saved."""
+    if result.skipped:
+        print(f"{'skipped':15}  {result.test.label}: {result.skipped}", flush=True)
+        return
     print(f"{'ok' if result.passed else 'FAILED':6} {result.seconds:6.1f} s  {result.test.label}", flush=True)
     if show_output or not result.passed:
         print(result.output, flush=True)
@@ -431,20 +515,22 @@ def report(result: Result, show_output: bool) -> None:
         print(f"saved as {os.path.relpath(log.name, ROOT)}\n", flush=True)
 
 
-def summarise(results: list[Result], skipped: int, seconds: float) -> int:
+def summarise(results: list[Result], seconds: float) -> int:
     """Prints the failures and the totals, and saves the time of each test. Returns the exit code."""
     slowest = sorted(results, key=lambda result: -result.seconds)
     rows = [f"{it.seconds:.2f}\t{it.cpu_seconds:.2f}\t{it.test.label}\n" for it in slowest]
     (LOGS / "times.tsv").write_text("seconds\tCPU seconds\ttest\n" + "".join(rows))
     cpu = sum(result.cpu_seconds for result in results)
     print(f"\n{seconds:.0f} s, {cpu:.0f} CPU seconds; per test: {os.path.relpath(LOGS, ROOT)}/times.tsv")
-    if skipped:
-        print(f"{skipped} skipped, because Linux {os.uname().release} is too old; each is listed at the top")
+    skipped = collections.Counter(result.skipped for result in results if result.skipped)
+    for reason, count in skipped.most_common():
+        print(f"{count} skipped: {reason}")
     runs = collections.Counter(result.test for result in results)
-    failures = collections.Counter(result.test for result in results if not result.passed)
+    failures = collections.Counter(result.test for result in results if result.failed)
     for test, count in sorted(failures.items(), key=lambda failure: failure[0].label):
         print(f"failed in {count} of {runs[test]} runs: {test.rerun}")
-    print(f"{runs.total() - failures.total()} passed, {failures.total()} failed")
+    totals = f"{sum(result.passed for result in results)} passed, {failures.total()} failed"
+    print(f"{totals}, {skipped.total()} skipped" if skipped else totals)
     return 1 if failures else 0
 
 
@@ -480,6 +566,8 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     # Unwind on SIGTERM too, so that running tests are killed.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    if sys.argv[1:] == ["--worker"]:
+        return sudo_worker()
     given = arguments()
     e2e_only = bool(given.names) and all(map(is_e2e, given.names))
     built = build(e2e_only, given.ignored)
@@ -500,15 +588,14 @@ def main() -> int:
         print(*(test.label for test in tests), sep="\n")
         return 0
     LOGS.mkdir(parents=True, exist_ok=True)
-    skipped = {test: reason for test in tests if (reason := skip_reason(test))}
-    for test, reason in skipped.items():
-        print(f"{'skipped':15}  {test.label}: {reason}", flush=True)
-    tests = [test for test in tests if test not in skipped]
-    started, results = time.monotonic(), []
+    results = [Result(test, False, 0, 0, "", reason) for test in tests if (reason := skip_reason(test))]
+    for result in results:
+        report(result, show_output=False)
+    tests = [test for test in tests if not skip_reason(test)]
+    started = time.monotonic()
     tests, timeout = shuffled(tests) * given.repeat, float("inf") if given.ignored else given.timeout
     phases = [
-        schedule([test for test in tests if not test.name.startswith(EXCLUSIVE)], given.jobs, timeout),
-        schedule([test for test in tests if test.name.startswith(EXCLUSIVE)], 1, timeout),
+        run_with_setup(tests, given.jobs, timeout),
         # One at a time: they compile on all CPUs.
         schedule([check(command) for command in SLOW_CHECKS if given.all], 1, float("inf")),
     ]
@@ -516,9 +603,11 @@ def main() -> int:
         for phase in phases:
             with contextlib.closing(phase):
                 for result in phase:
+                    if result.needs and os.environ.get("VIADUCT_TEST_STRICT"):
+                        result = dataclasses.replace(result, skipped=None)
                     report(result, given.ignored)
                     results.append(result)
-    return summarise(results, len(skipped), time.monotonic() - started)
+    return summarise(results, time.monotonic() - started)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,9 @@ mod flow_tuple;
 mod forward;
 mod frame;
 pub mod memif;
+#[cfg(test)]
+#[path = "../../tests/common/needs.rs"]
+mod needs;
 mod netlink;
 mod netns;
 mod observer;

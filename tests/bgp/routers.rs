@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::common::{Namespace, Process, Testbed, run_ok, wait_for};
+use crate::common::{Namespace, Process, Testbed, needs, run_ok, wait_for};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Daemon {
@@ -147,11 +147,13 @@ impl Router {
     }
 
     fn spawn(&mut self, line: &str) {
+        needs::programs(line.split(' ').next().expect("a program"));
         let process = Process::start(self.shell(&format!("exec {line} >&2")));
         self.processes.push(process);
     }
 
     fn spawn_frr(&mut self, daemon: &str) {
+        needs::programs("/usr/lib/frr/bgpd");
         let more = if daemon == "bfdd" {
             "--bfdctl $D/bfdctl"
         } else {

@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use super::{Namespace, run_ok};
+use super::{Namespace, needs, run_ok};
 
 impl Namespace {
     /// Loads `url` in Chromium and returns Chromium's stdout. The browser profile is stored under
     /// `home`. All browser processes have exited when this function returns.
     pub fn browser(&self, home: &Path, options: &[&str], url: &str) -> String {
+        needs::programs("chromium");
         fs::create_dir_all(home).expect("a directory");
         let mut command = self.command("unshare");
         command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]);

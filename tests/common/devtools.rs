@@ -25,6 +25,8 @@ pub(crate) struct Tab {
 impl Tab {
     /// Opens `url` in a window of this width. `unshare` is that command, without arguments.
     pub(crate) fn open(mut unshare: Command, url: &str, width: u32) -> Self {
+        super::needs::root();
+        super::needs::programs("chromium");
         let home = TempDir::new().expect("a directory");
         // The browser leaves processes behind. They die with PID 1 of the PID namespace.
         unshare.args([

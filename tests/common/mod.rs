@@ -28,6 +28,7 @@ mod kernel_peer;
 mod memif;
 mod namespace;
 pub mod nat_cluster;
+pub mod needs;
 pub mod nftables;
 mod node_local_dns;
 mod ovs;
@@ -48,7 +49,6 @@ mod traffic_peer;
 mod watchdog;
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -94,8 +94,22 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 const BPFFS: &str = "/sys/fs/bpf";
 const BPF_FS_MAGIC: rustix::fs::FsWord = 0xcafe_4a11;
 
+/// Skips the test if `program` is a system program that is not installed.
+fn need_installed(program: &str) {
+    // `scripts/setup.sh` knows each of these two packages by one of its programs.
+    if program.starts_with(PLUGINS) {
+        needs::programs(&format!("{PLUGINS}/loopback"));
+    } else if program.starts_with("iptables") || program.starts_with("ip6tables") {
+        needs::programs("iptables");
+    }
+    if !program.contains('/') {
+        needs::programs(program);
+    }
+}
+
 /// Runs a command and returns its stdout. Panics with its output if it fails.
 pub fn run_ok(command: &mut Command) -> String {
+    need_installed(&command.get_program().to_string_lossy());
     let output = command
         .stdin(Stdio::null())
         .output()
@@ -167,9 +181,10 @@ impl Testbed {
             Path::new("/proc/self/ns/net").exists(),
             "network namespaces are needed"
         );
-        assert!(
-            fs::metadata("/proc/self").is_ok_and(|it| it.uid() == 0),
-            "these tests make network namespaces: run them as root"
+        needs::root();
+        // Helpers also start these from shell scripts, where a missing one would go unnoticed.
+        needs::programs(
+            "/usr/bin/python3 conntrack curl ethtool jq openssl ping socat sysctl tcpdump",
         );
         assert!(
             rustix::fs::statfs(BPFFS).is_ok_and(|it| it.f_type == BPF_FS_MAGIC),
@@ -471,6 +486,19 @@ impl TestAttachMode {
             Ok("xdp-underlay") => Self::XdpUnderlay,
             _ => Self::FastPath,
         }
+    }
+
+    /// Skips the test unless `VIADUCT_TEST_HOOKS` selects the default mode.
+    pub fn need_default() {
+        needs::that(
+            Self::from_env() == Self::FastPath,
+            "the default attach mode",
+        );
+    }
+
+    /// Skips the test unless `VIADUCT_TEST_HOOKS` selects a mode with the fast path.
+    pub fn need_fast_path() {
+        needs::that(Self::from_env().has_fast_path(), "the fast path");
     }
 
     /// Returns whether this mode has the fast path.

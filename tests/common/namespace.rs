@@ -14,7 +14,7 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 
 use super::watchdog::{mark, prefix};
-use super::{run_ok, text, wait_for};
+use super::{need_installed, run_ok, text, wait_for};
 
 /// A network namespace.
 #[derive(Clone)]
@@ -35,6 +35,7 @@ impl Namespace {
     /// `ip netns exec` would hide bpffs. Since nsenter execs the program, the child's PID is the
     /// program's PID.
     pub fn command(&self, program: &str) -> Command {
+        need_installed(program);
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--net={}", self.path()))

@@ -1,11 +1,9 @@
 //! A two-node topology, with checks of which datapath forwards its pod traffic.
 
-use std::process::Command;
-
 use serde_json::Value;
 
 use super::{
-    AgentSetup, Node, Pod, Stream, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for,
+    AgentSetup, Node, Pod, Stream, TestAgent, TestAttachMode, Testbed, needs, vtep_mac, wait_for,
 };
 
 /// Two nodes, each with an agent and a pod.
@@ -172,7 +170,7 @@ impl NodePair {
 /// can disappear because a running agent replaces its programs, and because the kernel removes the
 /// programs of a killed agent.
 pub fn bpftool(words: &[&str]) -> Option<Value> {
-    let mut command = Command::new("bpftool");
+    let mut command = needs::command("bpftool");
     let output = command.arg("-j").args(words).output().expect("bpftool");
     let stdout = String::from_utf8_lossy(&output.stdout);
     let gone = stdout.contains("No such file or directory");

@@ -95,9 +95,7 @@ impl Cluster {
 
 #[test]
 fn direct_and_nated_packets_cost_one_lookup() {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return;
-    }
+    TestAttachMode::need_default();
     let cluster = Cluster::start();
     let Topology { pods, outside, .. } = &cluster.topology;
     for backend in &pods[1..] {
@@ -111,9 +109,7 @@ fn direct_and_nated_packets_cost_one_lookup() {
 
 #[test]
 fn a_fast_node_ports_packets_cost_one_lookup_before_and_after_the_handover() {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return;
-    }
+    TestAttachMode::need_default();
     let cluster = Cluster::start();
     let Topology {
         pods,

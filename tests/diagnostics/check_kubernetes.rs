@@ -8,6 +8,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use serde_json::json;
+
+use crate::common::needs;
 use server::{FakeApiServer, Fault, NODES};
 
 /// Starts a mock API server that has two nodes and allows every access review.
@@ -87,6 +89,7 @@ fn check_queries_the_api_server() {
 
 #[test]
 fn check_needs_no_default_route() {
+    needs::root();
     let mut command = Command::new("unshare");
     command.args([
         "--net",

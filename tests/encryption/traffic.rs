@@ -15,8 +15,8 @@ use crate::common::nat_cluster::set_endpoints;
 use crate::common::nftables::lock_table;
 use crate::common::{
     AgentSetup, LONG_HEARTBEAT, Namespace, Node, NodePair, Process, SERVICE, TestAttachMode,
-    Testbed, VtepAnnotation, Vxlan, address_echo_server, kernel_version, probe_addresses, vtep_mac,
-    wait_for,
+    Testbed, VtepAnnotation, Vxlan, address_echo_server, kernel_version, needs, probe_addresses,
+    vtep_mac, wait_for,
 };
 
 /// Sends bulk TCP and fragments between the pods, in both families.
@@ -343,6 +343,7 @@ fn services_and_policies_apply_before_encryption() {
 
 /// Runs wireguard-go as `wg0` on node 2, with node 1 as its peer.
 fn wireguard_go(bed: &Testbed, node: &Node) -> Process {
+    needs::programs("wireguard-go");
     // The control socket's directory is fixed, so the process gets a /run of its own.
     let run = bed.directory.path().join("run");
     fs::create_dir(&run).expect("a directory");

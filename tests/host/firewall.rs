@@ -8,8 +8,8 @@ use viaduct_api::status::KernelFallback;
 
 use crate::common::nftables::{lock_table, path_with_fake_nft, rewrites};
 use crate::common::{
-    self, AgentSetup, Container, Node, Runtime, TestAgent, Testbed, VtepAnnotation, vtep_mac,
-    wait_for,
+    self, AgentSetup, Container, Node, Runtime, TestAgent, Testbed, VtepAnnotation, needs,
+    vtep_mac, wait_for,
 };
 
 /// Returns the nftables set element that pairs the `web` pod's interface with its MAC.
@@ -343,10 +343,8 @@ fn blocking_iptables_legacy_rules_are_reported() {
     let mut iptables = host.command("iptables-legacy");
     let rule = "-A INPUT -p udp --dport 8472 -j DROP";
     let added = iptables.args(rule.split(' ')).output();
-    if !added.is_ok_and(|output| output.status.success()) {
-        println!("skipped: no iptables-legacy on this machine");
-        return;
-    }
+    let is_supported = added.is_ok_and(|output| output.status.success());
+    needs::that(is_supported, "a kernel with legacy iptables");
     // The change causes no netlink event, so only the periodic check finds it.
     let problem = "ip filter (iptables-legacy) INPUT drops other nodes' tunnel packets";
     wait_for_listing("the rule to be reported", || {

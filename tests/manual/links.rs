@@ -1,11 +1,10 @@
 //! Links between pages, and references to pages from code.
 
 use std::path::Path;
-use std::process::Command;
 
 use super::assert_none;
 use super::markdown::{blocks, blocks_of};
-use crate::common::run_ok;
+use crate::common::{needs, run_ok};
 
 /// Returns the anchors that GitHub generates for the headings of a page.
 fn anchors(page: &str) -> Vec<String> {
@@ -75,7 +74,7 @@ fn pages_named_in_code_exist() {
     let pattern = r"(?<![\w-]/)\bdocs/(internals/)?[a-zA-Z][\w-]*\.md(#[\w-]+)?";
     // tests/compat/ holds unchanged files of earlier releases.
     let files = [".", ":!tests/compat"];
-    let mut grep = Command::new("git");
+    let mut grep = needs::command("git");
     grep.args(["grep", "--untracked", "-InoP", pattern, "--"]);
     let found = run_ok(grep.args(files));
     let is_broken = |line: &&str| {

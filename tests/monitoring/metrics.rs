@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use viaduct_api::ports::{Ports, TrafficCounters};
 
 use crate::common::{
-    AgentSetup, Namespace, NodePair, Process, TestAgent, Testbed, vtep_mac, wait_for,
+    AgentSetup, Namespace, NodePair, Process, TestAgent, Testbed, needs, vtep_mac, wait_for,
 };
 
 const METRICS_ADDRESS: &str = "127.0.0.1:7951";
@@ -205,7 +205,7 @@ fn counters_survive_pod_removal_and_names_are_escaped() {
 fn check_with_promtool(bed: &Testbed, text: &str) {
     let file = bed.directory.path().join("metrics.txt");
     fs::write(&file, text).expect("written");
-    let mut command = Command::new("promtool");
+    let mut command = needs::command("promtool");
     command.args(["check", "metrics"]);
     command.stdin(Stdio::from(fs::File::open(file).expect("it is there")));
     let output = command

@@ -303,9 +303,7 @@ fn denied_connections_stop_and_stay_blocked_without_an_agent() {
 /// The ports of these connections do not show which end is the client.
 #[test]
 fn allowed_connections_take_the_fast_path() {
-    if !TestAttachMode::from_env().has_fast_path() {
-        return;
-    }
+    TestAttachMode::need_fast_path();
     let cluster = Topology::policies();
     let [web, db, far, _] = &cluster.pods;
     cluster.apply_policy(

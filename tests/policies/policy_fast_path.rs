@@ -16,9 +16,7 @@ use crate::common::{TestAgent, wait_for};
 
 #[test]
 fn verdicts_forward_only_allowed_connections_with_and_without_agents() {
-    let Some(mut cluster) = Cluster::isolated() else {
-        return;
-    };
+    let mut cluster = Cluster::isolated();
     first_connections_bypass_conntrack(&cluster);
     verdicts_allow_nothing_else(&cluster, 0);
     cluster
@@ -92,9 +90,7 @@ fn verdicts_allow_nothing_else(cluster: &Cluster, round: u16) {
 
 #[test]
 fn kernel_takes_over_idle_connections_at_any_segment() {
-    let Some(cluster) = Cluster::isolated() else {
-        return;
-    };
+    let cluster = Cluster::isolated();
     println!("while the agents hang");
     let idle = idle_connections(&cluster);
     cluster.without_verdicts(|| assert_kernel_takes_over(&cluster, &idle));
@@ -152,9 +148,7 @@ fn assert_kernel_takes_over(cluster: &Cluster, idle: &[IdleConnection<'_>]) {
 
 #[test]
 fn verdicts_coexist_with_conntrack() {
-    let Some(cluster) = Cluster::isolated() else {
-        return;
-    };
+    let cluster = Cluster::isolated();
     let idle = cluster.paths(9011).map(|it| cluster.open_on_fast_path(it));
     cluster.without_verdicts(|| {
         stale_entry_does_not_block_a_syn(&cluster);
@@ -229,9 +223,7 @@ fn path_mtu_discovery_works(cluster: &Cluster) {
 
 #[test]
 fn one_way_udp_is_offloaded_and_a_policy_change_stops_all_flows() {
-    let Some(cluster) = Cluster::isolated() else {
-        return;
-    };
+    let cluster = Cluster::isolated();
     one_way_udp_is_offloaded(&cluster);
     policy_change_stops_offloaded_traffic(&cluster);
 }

@@ -320,9 +320,7 @@ fn service_connections_outlive_the_agent() {
 /// The host's firewall sees a pod's DNATed packets, but not the VXLAN packets that contain them.
 #[test]
 fn dnated_flows_pass_netfilter_once() {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return;
-    }
+    TestAttachMode::need_default();
     let cluster = cluster(&AgentSetup::default());
     let [service, ..] = install_services(&cluster);
     let _servers = servers(&cluster);

@@ -18,12 +18,11 @@ const NODE_UDP: Frontend = (NODE[0], "udp", 30081);
 type Frontend = (&'static str, &'static str, u16);
 
 /// Starts a cluster whose backend is on the second node.
-fn cluster(keys: &str) -> Option<Topology<3>> {
-    (TestAttachMode::from_env() == TestAttachMode::FastPath).then(|| {
-        let cluster = Topology::nat(&format!("services = true\n{keys}\n"));
-        cluster.use_backends(&[&cluster.pods[2]]);
-        cluster
-    })
+fn cluster(keys: &str) -> Topology<3> {
+    TestAttachMode::need_default();
+    let cluster = Topology::nat(&format!("services = true\n{keys}\n"));
+    cluster.use_backends(&[&cluster.pods[2]]);
+    cluster
 }
 
 /// Sends the first packet of a connection, and infers the mechanism from the counters that see it.
@@ -85,9 +84,7 @@ fn expect(cluster: &Topology<3>, (client, from): (&Namespace, &str), to: Fronten
 
 #[test]
 fn explain_names_the_mechanism_that_serves_a_pod() {
-    let Some(mut cluster) = cluster("") else {
-        return;
-    };
+    let mut cluster = cluster("");
     let namespace = cluster.bed.namespace("box");
     let added = Runtime::new(&cluster.agents[0]).add(&Container::new(&namespace));
     let ips = [addresses(&added).remove(0), cluster.pods[0].v4()];
@@ -110,7 +107,7 @@ fn explain_names_the_mechanism_that_serves_an_external_client() {
         ("fast_node_ports = true", "fast-node-ports", "nftables"),
         ("forwarding = 'dsr'", "dsr", "dsr"),
     ] {
-        let Some(cluster) = cluster(keys) else { return };
+        let cluster = cluster(keys);
         expect(&cluster, (&cluster.outside, EXTERNAL), NODE_TCP, tcp);
         expect(&cluster, (&cluster.outside, EXTERNAL), NODE_UDP, udp);
     }

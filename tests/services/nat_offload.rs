@@ -134,9 +134,7 @@ impl EchoClient {
 
 #[test]
 fn offloaded_replies_to_a_pod_skip_the_vxlan_device() {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return;
-    }
+    TestAttachMode::need_default();
     let cluster = echo_cluster(SERVICES);
     cluster.use_backends(&[&cluster.pods[2]]);
     let mut client = EchoClient::new(&cluster.pods[0].namespace, ("udp", 80), SERVICE[0]);
@@ -150,9 +148,7 @@ fn offloaded_replies_to_a_pod_skip_the_vxlan_device() {
 
 #[test]
 fn long_lived_connections_are_offloaded() {
-    if !TestAttachMode::from_env().has_fast_path() {
-        return;
-    }
+    TestAttachMode::need_fast_path();
     let cluster = echo_cluster(SERVICES);
     let [app, near, far] = &cluster.pods;
     // A pod may use its node's NodePort, or a Service whose backend is the pod itself.
@@ -326,9 +322,7 @@ fn offloaded_connections_outlive_the_agent() {
 /// One entry holds a connection's verdict and its NAT, whether Viaduct or kube-proxy has done that.
 #[test]
 fn offload_composes_with_policies() {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return;
-    }
+    TestAttachMode::need_default();
     for (services, backend) in [(SERVICES, 1), ("", 1), ("", 2)] {
         let cluster = echo_cluster(&format!("{services}policies = true\n"));
         let mut origins = vec![(&cluster.pods[0].namespace, ("tcp", 80), SERVICE[0])];
@@ -364,9 +358,7 @@ fn offload_composes_with_policies() {
 #[test]
 #[ignore = "a measurement: ./dev test --ignored nat_offload"]
 fn measure_nat_offload() {
-    if !TestAttachMode::from_env().has_fast_path() {
-        return;
-    }
+    TestAttachMode::need_fast_path();
     let cluster = echo_cluster(SERVICES);
     let node = &cluster.nodes[0].namespace;
     let mut medians = [[0; 2]; 2];
@@ -420,9 +412,7 @@ fn replies_respect_kernel_routes_mtu_and_xfrm() {
     let node = &cluster.nodes[0].namespace;
     let mut client = EchoClient::new(&home, PORTS[0], NODE[0]);
     assert_eq!(client.send(WARMUP_BYTES), WARMUP_BYTES);
-    if !TestAttachMode::from_env().has_fast_path() {
-        return;
-    }
+    TestAttachMode::need_fast_path();
     cluster.await_offload(&mut client);
     let policy = "ip xfrm policy";
     node.run(&format!(

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::{Testbed, ingress, plugin, prefix_of, run_ok, wait_for};
+use crate::common::{Testbed, ingress, needs, plugin, prefix_of, run_ok, wait_for};
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
@@ -76,7 +76,7 @@ fn cgroup_links(pins: &Path) -> Vec<String> {
 
 /// Looks up a BPF link by `id` or by `pinned` path.
 fn link(key: &str, value: &str) -> Option<Value> {
-    let mut bpftool = Command::new("bpftool");
+    let mut bpftool = needs::command("bpftool");
     bpftool.args(["--json", "link", "show", key, value]);
     let output = bpftool.output().expect("bpftool runs");
     let found = output.status.success();

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::common::{AgentSetup, Node, Process, Testbed, ingress, plugin, run_ok, wait_for};
+use crate::common::{AgentSetup, Node, Process, Testbed, ingress, needs, plugin, run_ok, wait_for};
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 const REPO_ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -123,7 +123,7 @@ fn shell_completions_and_man_pages_are_valid() {
         let page = directory.path().join(page);
         let text = fs::read_to_string(&page).expect("a page");
         assert!(text.contains(word), "{text}");
-        let mut groff = Command::new("groff");
+        let mut groff = needs::command("groff");
         groff.args(["-man", "-Tutf8", "-ww", "-z"]).arg(&page);
         let output = groff.output().expect("groff runs");
         assert!(

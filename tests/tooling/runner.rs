@@ -11,9 +11,10 @@ use tempfile::TempDir;
 /// as passing, crashing or hanging.
 const BINARY: &str = r#"
 ok() { echo 'test result: ok. 1 passed; 0 failed'; }
+skip() { echo "SKIPPED: needs $1"; exit 101; }
 for name; do :; done
 case "$*" in
---list*--ignored) echo 'bench: test' ;;
+--list*--ignored | --ignored*--list) printf '%s: test\n' bench needs::late needs::mode needs::root needs::tool ;;
 --list*) printf '%s: test\n' bench good bad::asserts bad::crashes bad::exits bad::hangs flaky \
     overlay::a ;;
 *) case $name in
@@ -21,6 +22,10 @@ case "$*" in
     bad::crashes) kill -ABRT $$ ;;
     bad::exits) ;;
     bad::hangs) sleep 600 ;;
+    needs::late) echo 'panicked at'; skip 'a mode' ;;
+    needs::mode) skip 'a mode' ;;
+    needs::root) [ -n "$FAKE_ROOT" ] || skip root; [ -e ip ] || skip 'programs: ip'; ok ;;
+    needs::tool) [ -e bird ] || skip 'programs: bird'; ok ;;
     flaky) mkdir "$0.ran" && ok ;;
     overlay::a) [ "$VIADUCT_TEST_HOOKS" != tc ] && ok ;;
     *) echo "output of $name"; ok ;;
@@ -69,7 +74,7 @@ if __name__"#;
             "executable": root.join("unit"), "manifest_path": root.join("router/fib/Cargo.toml"),
             "target": { "kind": ["lib"], "name": "fib" },
         });
-        fs::create_dir(root.join("fib")).expect("a directory");
+        fs::create_dir_all(root.join("router/fib")).expect("a directory");
         script(&root.join("unit"), UNIT_BINARY);
         let cargo = format!(
             "echo '{artifact}'\ncase \"$*\" in *--tests*) echo '{unit}' ;; esac\nexit {cargo_exit_code}"
@@ -92,6 +97,7 @@ if __name__"#;
             .arg(root.join("tests/runner.py"))
             .args(arguments.split_whitespace())
             .env_remove("VIADUCT_TEST_HOOKS")
+            .env_remove("VIADUCT_TEST_STRICT")
             .env("PATH", format!("{}:{path}", root.display()))
             .output()
             .expect("python3 runs");
@@ -179,8 +185,81 @@ fn tests_that_need_a_newer_kernel_are_skipped_and_reported() {
     assert_eq!(code, Some(0), "{output}");
     let reason = format!("bad::asserts: needs Linux {major}.100 for new\n");
     assert!(output.contains(&reason), "{output}");
-    assert!(output.contains("\n1 skipped, because Linux "), "{output}");
+    assert!(output.contains("\n1 skipped: needs Linux "), "{output}");
+    assert!(
+        output.ends_with("\n1 passed, 0 failed, 1 skipped\n"),
+        "{output}"
+    );
+}
+
+#[test]
+fn tests_that_skip_themselves_are_counted_and_hide_no_failure() {
+    let checkout = Checkout::new(0);
+    script(&checkout.0.path().join("dev"), "exit 1");
+    let (output, _) = checkout.run("--ignored needs");
+    for line in [
+        "needs::tool: needs programs: bird\n",
+        "\n1 skipped: needs root\n",
+    ] {
+        assert!(output.contains(line), "{line}: {output}");
+    }
+    let end = "needs::late\n0 passed, 1 failed, 3 skipped\n";
+    assert!(output.ends_with(end), "{output}");
+
+    let strict = "\nos.environ['VIADUCT_TEST_STRICT'] = '1'\nif __name__";
+    checkout.edit_runner("\nif __name__", strict);
+    let (output, _) = checkout.run("--ignored needs");
+    assert!(
+        output.ends_with("\n0 passed, 3 failed, 1 skipped\n"),
+        "{output}"
+    );
+}
+
+#[test]
+fn only_the_needs_of_the_selected_tests_are_provided() {
+    let checkout = Checkout::new(0);
+    let root = checkout.0.path();
+    script(&root.join("dev"), r#"cd "${0%/*}" && touch "$@""#);
+    script(&root.join("sudo"), r#"exec env FAKE_ROOT=1 "$@""#);
+    let (output, _) = checkout.run("--ignored needs::root");
     assert!(output.ends_with("\n1 passed, 0 failed\n"), "{output}");
+    assert!(!root.join("bird").exists());
+
+    script(&root.join("sudo"), "exit 1");
+    let (output, _) = checkout.run("--ignored needs::root needs::tool");
+    assert!(
+        output.ends_with("needs::root\n1 passed, 1 failed\n"),
+        "{output}"
+    );
+}
+
+#[test]
+fn a_check_that_checked_nothing_is_skipped() {
+    let checkout = Checkout::new(0);
+    checkout.edit_runner("echo slow", "echo NOT CHECKED: why");
+    let (output, _) = checkout.run("all --skip-default");
+    assert!(
+        output.contains("\n1 skipped: NOT CHECKED: why\n"),
+        "{output}"
+    );
+}
+
+#[test]
+fn cargo_test_shows_skipped_tests_as_ignored() {
+    let checkout = Checkout::new(0);
+    let mut libtest = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/libtest.sh"));
+    libtest
+        .arg(checkout.0.path().join("binary"))
+        .arg("--ignored");
+    let output = libtest.output().expect("the script runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    for line in [
+        "needs::root ... ignored, needs root\n",
+        "FAILED. 1 passed; 1 failed; 3 ignored",
+    ] {
+        assert!(text.contains(line), "{line}: {text}");
+    }
+    assert!(!output.status.success());
 }
 
 #[test]

@@ -389,9 +389,7 @@ fn no_packet_is_lost_when_an_agent_dies_or_restarts() {
 /// The second node's replies are native, and the first node's kernel reverses their NAT.
 #[test]
 fn services_and_policies_apply_to_native_packets() {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return;
-    }
+    TestAttachMode::need_default();
     let mut shop = Topology::web_service("type: NodePort, ");
     for agent in &mut shop.agents {
         agent.stop();

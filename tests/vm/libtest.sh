@@ -6,7 +6,7 @@ set -uo pipefail
 read -ra names <<<"$1"
 log=$(mktemp) code=0
 for artifact in "${@:2}"; do
-    env -C "${artifact%%:*}" VIADUCT_TEST_BUILT=1 "${artifact#*:}" --test-threads 1 "${names[@]}" | tee -a "$log" || code=1
+    env -C "${artifact%%:*}" VIADUCT_TEST_BUILT=1 "$PWD/scripts/libtest.sh" "${artifact#*:}" --test-threads 1 "${names[@]}" | tee -a "$log" || code=1
 done
-awk '/^test result:/ { passed += $4; failed += $6 }
-     END { print passed + 0 " passed, " failed + 0 " failed"; exit !passed }' "$log" && exit $code
+awk '/^test result:/ { passed += $4; failed += $6; skipped += $8 }
+     END { print passed + 0 " passed, " failed + 0 " failed, " skipped + 0 " skipped"; exit !passed }' "$log" && exit $code

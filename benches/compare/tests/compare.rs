@@ -1,6 +1,9 @@
 //! Very short runs of `viaduct-compare` that test the report's structure, missing tools and
 //! cleanup. Performance is not checked.
 
+#[path = "../../../tests/common/needs.rs"]
+mod needs;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -43,6 +46,8 @@ fn compare(directory: &Path, args: &str) -> Command {
 }
 
 fn compare_with(viaduct: &Path, directory: &Path, args: &str) -> Command {
+    needs::root();
+    needs::programs("ethtool ovsdb-tool ping sysctl");
     let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct-compare"));
     command
         .args(args.split_whitespace())

@@ -3,6 +3,8 @@
 #[path = "common/client.rs"]
 mod client;
 mod common;
+#[path = "../../../tests/common/needs.rs"]
+mod needs;
 #[path = "common/upstream.rs"]
 mod upstream;
 
@@ -10,7 +12,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
-use std::process::Command;
 
 use client::{TIMEOUT, address, name, query_tcp, query_udp, request, serve, try_query_udp, until};
 use common::SHOP;
@@ -338,7 +339,7 @@ fn dig_accepts_the_responses() {
     };
     let dig = |arguments: &[&str]| {
         let server = format!("@{server}");
-        let output = Command::new("dig").arg(server).args(arguments).output();
+        let output = needs::command("dig").arg(server).args(arguments).output();
         let output = output.expect("dig is installed (bind9-dnsutils)");
         String::from_utf8(output.stdout).expect("text")
     };

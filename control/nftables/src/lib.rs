@@ -12,6 +12,9 @@ mod error;
 pub mod host_forward;
 mod kernel_sets;
 mod model;
+#[cfg(test)]
+#[path = "../../../tests/common/needs.rs"]
+mod needs;
 mod netlink;
 pub mod query;
 mod writer;

@@ -24,6 +24,7 @@ const MAX_VERIFIED_IN_ONE_PASS: u32 = 15_000;
 
 /// Creates a temporary directory in bpffs, which is removed with its pins on drop.
 fn pins() -> tempfile::TempDir {
+    crate::needs::root();
     let mut folder = tempfile::Builder::new();
     // bpffs does not allow dots in names.
     let folder = folder.prefix("viaduct-verifier-").tempdir_in("/sys/fs/bpf");
@@ -95,9 +96,8 @@ fn the_verifier_accepts_the_service_programs() {
 
 #[test]
 fn the_verifier_accepts_the_encryption_programs() {
-    if !kernel_at_least(6, 6) {
-        return println!("encryption needs Linux 6.6");
-    }
+    crate::needs::root();
+    crate::needs::that(kernel_at_least(6, 6), "Linux 6.6 for encryption");
     for (required, kernel_device) in [(false, 0), (true, 7)] {
         let constants = encryption::Constants {
             required,

@@ -40,6 +40,7 @@ pub(crate) struct FuzzNode {
 
 impl FuzzNode {
     pub(crate) fn new(own: IpAddr, updates: Vec<FibUpdate>, agentless: bool) -> Self {
+        crate::needs::root();
         let trial = BpfTestRunner::load(agentless, ObservabilityLevel::Packets)
             .expect("the kernel takes the programs");
         Self::with_programs(trial, own, updates, agentless)

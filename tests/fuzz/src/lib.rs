@@ -13,6 +13,8 @@ pub mod forward;
 pub mod gossip;
 pub mod nat;
 pub mod native;
+#[path = "../../common/needs.rs"]
+mod needs;
 #[cfg(test)]
 mod policy_tests;
 pub mod sources;

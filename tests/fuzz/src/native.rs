@@ -46,6 +46,7 @@ impl Default for NativeChecker {
                 next_hop.on_link = true;
             }
         }
+        crate::needs::root();
         let programs = BpfTestRunner::load_native(&fib).expect("the kernel takes the programs");
         Self {
             native: FuzzNode::with_programs(programs, own, fib.clone(), false),

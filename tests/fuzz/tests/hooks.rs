@@ -2,6 +2,8 @@
 //!
 //! Frames injected this way have no GSO, no checksum offload and no out-of-band VLAN tag.
 
+#[path = "../../common/needs.rs"]
+mod needs;
 mod shape;
 
 use std::collections::BTreeMap;
@@ -82,6 +84,7 @@ fn fast_path_matches_worker_or_hands_over() {
 /// worker would. Without an agent, the programs use the kernel's routes and neighbour entries.
 #[test]
 fn agentless_fast_path_matches_worker_or_hands_over() {
+    needs::root();
     unshare(CloneFlags::CLONE_NEWNET).expect("a namespace of this thread's own");
     for words in [
         "link set lo up",

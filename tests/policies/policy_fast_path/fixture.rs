@@ -175,13 +175,12 @@ impl Cluster {
     }
 
     /// Builds a cluster in which `db` and `web` are isolated, and `web` may reach
-    /// [`ALLOWED_PORTS`]. Returns `None` if the attach mode has no fast path.
-    pub(super) fn isolated() -> Option<Self> {
-        TestAttachMode::from_env().has_fast_path().then(|| {
-            let cluster = Self::new(&isolating_policies(ALLOWED_PORTS));
-            cluster.await_isolation();
-            cluster
-        })
+    /// [`ALLOWED_PORTS`]. Skips the test if the attach mode has no fast path.
+    pub(super) fn isolated() -> Self {
+        TestAttachMode::need_fast_path();
+        let cluster = Self::new(&isolating_policies(ALLOWED_PORTS));
+        cluster.await_isolation();
+        cluster
     }
 
     /// Suspends the agents until the verdicts have expired, so that the kernel evaluates `traffic`.

@@ -5,4 +5,6 @@ mod browser;
 mod devtools;
 mod files;
 mod graphs;
+#[path = "../../../../tests/common/needs.rs"]
+mod needs;
 mod server;

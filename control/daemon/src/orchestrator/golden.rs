@@ -3,6 +3,8 @@
 
 #[path = "../../../../tests/golden/file.rs"]
 mod file;
+#[path = "../../../../tests/common/needs.rs"]
+mod needs;
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -169,8 +171,9 @@ fn every_drop_rule_has_a_counter_and_a_reason() {
 /// Runs `load` in a new network namespace, and returns `nft`'s listing of the resulting ruleset.
 /// The listing omits counters and expiry times.
 fn listing_after(load: impl FnOnce() + Send) -> String {
+    needs::root();
     let thread = || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
         load();
         // This element expires after a second.
         nft(&["flush set inet viaduct dns_alive"]);

@@ -1,5 +1,8 @@
 //! Temporary network namespaces for tests. They are removed even if the test fails.
 
+#[path = "../../../../tests/common/needs.rs"]
+mod needs;
+
 use std::fs::File;
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -17,12 +20,13 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     pub(crate) fn new(label: &str) -> Self {
+        needs::root();
         let number = COUNTER.fetch_add(1, Ordering::Relaxed);
         let name = format!("vdc{}-{number}-{label}", std::process::id());
         let output = ip(&["netns", "add", &name]);
         assert!(
             output.status.success(),
-            "cannot make a network namespace; run this test as root, with iproute2 installed: {}",
+            "cannot make a network namespace: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         Self { name }

@@ -16,8 +16,9 @@ const V4: Family = Family::V4;
 
 /// Runs `test` on a thread that has a new network namespace, with a socket in that namespace.
 fn in_namespace<T: Send>(test: impl FnOnce(&NftSocket) -> T + Send) -> T {
+    crate::needs::root();
     let thread = || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
         test(&NftSocket::open().expect("a socket"))
     };
     std::thread::scope(|scope| scope.spawn(thread).join().expect("the test passes"))

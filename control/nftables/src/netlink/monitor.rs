@@ -170,8 +170,9 @@ mod tests {
             let deletion = timeout(limit, monitor.next()).await;
             assert_eq!(deletion, Ok(TableChange::Removed));
         };
+        crate::needs::root();
         let thread = std::thread::spawn(move || {
-            unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
+            unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
             let mut builder = tokio::runtime::Builder::new_current_thread();
             let runtime = builder.enable_all().build().expect("a runtime");
             runtime.block_on(test());

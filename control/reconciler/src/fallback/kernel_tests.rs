@@ -1,5 +1,8 @@
 //! Tests of the nftables table against a real kernel, each in a network namespace of its own.
 
+#[path = "../../../../tests/common/needs.rs"]
+mod needs;
+
 use std::time::Instant;
 
 use nix::sched::{CloneFlags, unshare};
@@ -9,8 +12,9 @@ use crate::firewall::Firewall;
 
 /// Runs `test` on a thread that has a new network namespace.
 fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
+    needs::root();
     let thread = std::thread::spawn(move || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().build().expect("a runtime");
         runtime.block_on(test());
