@@ -22,6 +22,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import zlib
 from collections.abc import Iterator
@@ -343,21 +344,31 @@ def run_with_sudo(tests: list[Test], jobs: int, timeout: float) -> Iterator[Resu
     """Runs the tests in a second runner under sudo, which neither builds nor writes logs."""
     variables = {name: value for name, value in os.environ.items() if re.match(SUDO_VARIABLES, name)}
     command = ["sudo", sys.executable, "-B", __file__, "--worker"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
-        pending = list(tests)
-        with contextlib.suppress(BrokenPipeError, EOFError):
-            with worker.stdin:
-                pickle.dump((variables, tests, jobs, timeout), worker.stdin)
-            while pending:
-                result = pickle.load(worker.stdout)
-                pending.remove(result.test)
-                yield result
+    pending = list(tests)
+    with (
+        contextlib.suppress(BrokenPipeError, EOFError),
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker,
+    ):
+        pickle.dump((variables, tests, jobs, timeout), worker.stdin)
+        worker.stdin.flush()
+        while pending:
+            result = pickle.load(worker.stdout)
+            pending.remove(result.test)
+            yield result
+        worker.wait()
     yield from (Result(test, False, 0, 0, "the runner under sudo ended early") for test in pending)
 
 
 def sudo_worker() -> int:
     variables, *work = pickle.load(sys.stdin.buffer)
     os.environ.update(variables, PYTHONDONTWRITEBYTECODE="1")
+
+    def stop_with_parent() -> None:
+        # The parent cannot signal a process of root, so it closes the pipe.
+        os.read(sys.stdin.fileno(), 1)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=stop_with_parent, daemon=True).start()
     with contextlib.closing(run_phases(*work)) as results:
         for result in results:
             pickle.dump(result, sys.stdout.buffer)
