@@ -176,16 +176,21 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    pub fn new() -> Self {
-        assert!(
-            Path::new("/proc/self/ns/net").exists(),
-            "network namespaces are needed"
-        );
+    /// Skips the test unless this machine can run a testbed.
+    pub fn need() {
         needs::root();
         // Helpers also start these from shell scripts, where a missing one would go unnoticed.
         needs::programs(
             "/usr/bin/python3 conntrack curl ethtool jq openssl ping socat sysctl tcpdump",
         );
+    }
+
+    pub fn new() -> Self {
+        assert!(
+            Path::new("/proc/self/ns/net").exists(),
+            "network namespaces are needed"
+        );
+        Self::need();
         assert!(
             rustix::fs::statfs(BPFFS).is_ok_and(|it| it.f_type == BPF_FS_MAGIC),
             "no BPF filesystem: mount -t bpf bpf {BPFFS} (./dev setup does)"

@@ -31,6 +31,7 @@ fn a_test_run() {
 
 /// Starts `a_test_run` in its own process and waits until its agent is ready.
 fn spawn_test_run(input: Stdio) -> Process {
+    Testbed::need();
     let this = std::env::current_exe().expect("this test's program");
     let mut command = Command::new(this);
     command
