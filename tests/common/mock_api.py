@@ -104,7 +104,7 @@ class MockApi:
         with self.lock:
             self.version += 1
             stamp = {"metadata": {"resourceVersion": str(self.version)}}
-            item = merge(item, stamp)
+            item = item | {"metadata": item["metadata"] | stamp["metadata"]}
             event = {"type": kind, "object": item}
             self.events.append((self.version, resource, event))
             for queue, watched in self.watches.items():
