@@ -78,6 +78,9 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("daemon", "clap ratatui"),
 ];
 
+/// The top directories with crates. Each may depend only on those after it.
+const DIRECTORIES: &str = "tests benches src cli ingress control router config encap";
+
 fn packages() -> Vec<Value> {
     let output = Command::new(env!("CARGO"))
         .args("metadata --format-version 1 --no-deps --offline".split(' '))
@@ -109,6 +112,24 @@ fn crate_dependencies_point_down() {
                     .any(|(crates, banned)| lists(crates, name) && lists(banned, dependency)),
             };
             assert!(is_allowed, "{name} must not depend on {dependency}");
+        }
+    }
+}
+
+#[test]
+fn directory_dependencies_point_down() {
+    let rank = |path: &Value| {
+        let path = Path::new(path.as_str().expect("a path"));
+        let path = path.strip_prefix(env!("CARGO_MANIFEST_DIR")).expect("ours");
+        let rank = DIRECTORIES.split(' ').position(|it| path.starts_with(it));
+        rank.unwrap_or_else(|| panic!("{} is in no listed directory", path.display()))
+    };
+    for package in packages() {
+        let own = rank(&package["targets"][0]["src_path"]);
+        let dependencies = package["dependencies"].as_array().expect("dependencies");
+        for dependency in dependencies.iter().filter(|it| it["path"].is_string()) {
+            let (name, path) = (&package["name"], &dependency["path"]);
+            assert!(own <= rank(path), "{name} must not depend on {path}");
         }
     }
 }
