@@ -164,7 +164,8 @@ fn add_item<K>(item: &[u8], listed: &mut Listed<K>) -> serde_json::Result<()>
 where
     K: StoredKind + Resource<DynamicType = ()> + Clone + DeserializeOwned,
 {
-    if let Ok(object) = serde_json::from_slice::<K>(item) {
+    // Watches parse strings. Parsing bytes here would compile a second parser for every kind.
+    if let Ok(Ok(object)) = str::from_utf8(item).map(serde_json::from_str::<K>) {
         object.add(&mut listed.cluster);
     } else if let Some(decoded) = serde_json::from_slice::<RawObject>(item)?.decode::<K>() {
         if let Some(problem) = decoded.problem {
