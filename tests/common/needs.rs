@@ -2,6 +2,10 @@
 //!
 //! libtest cannot skip at run time, so a skipped test prints a marker and unwinds. `tests/runner.py`
 //! and `scripts/libtest.sh` recognise the marker. Without them the test fails: it never passes.
+#![allow(
+    clippy::print_stdout,
+    reason = "libtest captures only the print macros"
+)]
 #![allow(dead_code, reason = "each crate uses a part")]
 
 use std::process::Command;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use viaduct_api::ports::Hook;
 
 use crate::common::{
-    AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
+    self, AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
     Testbed, VtepAnnotation, decode, local_api_config, rounds, vtep_mac, wait_for,
 };
 

@@ -22,10 +22,10 @@ pub(super) struct Bgp {
 
 impl Feature for Bgp {
     fn run<'a>(&'a self, context: &'a Context<'_>) -> LocalBoxFuture<'a, Infallible> {
-        let (states, status) = (context.states.clone(), context.status.clone());
+        let (states, node) = (context.states.clone(), context.status.clone());
         let departure = self.balancer.departure.subscribe();
         let is_ready = async move || (context.is_ready)().await;
-        Box::pin(self.sessions.run(states, status, departure, is_ready))
+        Box::pin(self.sessions.run(states, node, departure, is_ready))
     }
 
     fn status(&self) -> Box<dyn FeatureStatus> {

@@ -75,12 +75,12 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         let mut stop = ShutdownSignals::install()?;
         let hang_up = signal(SignalKind::hangup()).context("cannot catch SIGHUP")?;
         rlimits::raise();
-        let node = &config.node.name;
-        let running = is_running(&config.runtime, node);
+        let name = &config.node.name;
+        let running = is_running(&config.runtime, name);
         fail_on_fatal(&preflight::findings(config, running))?;
         // Without the file, the namespace lock still excludes a second agent.
-        let _lock = unless_full(lock(&config.runtime, node))?;
-        let note = StartupNote::new(&config.runtime.directory, node);
+        let _lock = unless_full(lock(&config.runtime, name))?;
+        let note = StartupNote::new(&config.runtime.directory, name);
         let mut cluster = cluster::start(config)?;
         let bgp = BgpManager::load(config);
         let complete = async {
