@@ -107,12 +107,12 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         if result.is_err() {
             end_resumed_sessions(config, &bgp).await;
         }
-        remove_runtime_files(&config.runtime, node);
+        remove_runtime_files(&config.runtime, name);
         // The file records the network namespace of the attached programs, so keep it while any
         // remain.
-        let pins = config.runtime.pin_directory(node);
+        let pins = config.runtime.pin_directory(name);
         if !config.slow_path.enabled && attached_program_ids(&pins).is_empty() {
-            let _ = std::fs::remove_file(config.runtime.sysctls_path(node));
+            let _ = std::fs::remove_file(config.runtime.sysctls_path(name));
         }
         result
     })
