@@ -120,7 +120,8 @@ fn coredns_has_the_same_records() {
     let directory = tempfile::tempdir().expect("a folder");
     let corefile = directory.path().join("Corefile");
     let text = format!(
-        ".:53 {{\n  bind {}\n  errors\n  kubernetes cluster.local in-addr.arpa ip6.arpa {{\n    endpoint http://{}\n    pods insecure\n    fallthrough in-addr.arpa ip6.arpa\n  }}\n}}\n",
+        ".:{} {{\n  bind {}\n  errors\n  kubernetes cluster.local in-addr.arpa ip6.arpa {{\n    endpoint http://{}\n    pods insecure\n    fallthrough in-addr.arpa ip6.arpa\n  }}\n}}\n",
+        other.port(),
         other.ip(),
         api(&manifests)
     );

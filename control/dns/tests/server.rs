@@ -11,7 +11,7 @@ mod upstream;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 
 use client::{TIMEOUT, address, name, query_tcp, query_udp, request, serve, try_query_udp, until};
 use common::SHOP;
@@ -269,7 +269,9 @@ fn pending_upstream_queries_are_limited_per_client() {
 
 #[test]
 fn upstreams_follow_resolv_conf_and_exclude_the_server_itself() {
-    let (at, other) = (address(), address());
+    // resolv.conf implies port 53.
+    needs::root();
+    let [at, other] = [(); 2].map(|()| SocketAddr::new(address().ip(), 53));
     let received = upstream(other);
     let directory = tempfile::tempdir().expect("a folder");
     let file = directory.path().join("resolv.conf");
@@ -338,9 +340,9 @@ fn dig_accepts_the_responses() {
         unreachable!("an IPv4 address");
     };
     let dig = |arguments: &[&str]| {
-        let server = format!("@{server}");
-        let output = needs::command("dig").arg(server).args(arguments).output();
-        let output = output.expect("dig is installed (bind9-dnsutils)");
+        let server = [format!("@{server}"), format!("-p{}", at.port())];
+        let output = needs::command("dig").args(server).args(arguments).output();
+        let output = output.expect("dig runs");
         String::from_utf8(output.stdout).expect("text")
     };
     let whole = dig(&["web.shop.svc.cluster.local"]);

@@ -15,12 +15,12 @@ use crate::common::cluster;
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns port 53 on a loopback address that no other test uses.
+/// Returns an unprivileged port on a loopback address that no other test uses.
 pub fn address() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = id().to_be_bytes();
     let next = NEXT.fetch_add(1, Ordering::Relaxed);
-    (Ipv4Addr::new(127, high | 0x80, low, next), 53).into()
+    (Ipv4Addr::new(127, high | 0x80, low, next), 1053).into()
 }
 
 pub fn name(text: &str) -> Name {
