@@ -72,7 +72,7 @@ def service(number: int) -> Json:
 
 
 def endpoint_slice(number: int, node: str, ready: bool) -> Json:
-    conditions = {"ready": ready, "serving": True, "terminating": not ready}
+    conditions = {"ready": ready, "serving": ready, "terminating": not ready}
     return {
         "metadata": objects.metadata(f"s{number}", labels={"kubernetes.io/service-name": f"s{number}"}),
         "addressType": "IPv4",
