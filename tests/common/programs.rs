@@ -24,6 +24,14 @@ fn built(name: &str) -> PathBuf {
     let viaduct = Path::new(env!("CARGO_BIN_EXE_viaduct"));
     if std::env::var_os("VIADUCT_TEST_BUILT").is_none() {
         let mut build = Command::new(env!("CARGO"));
+        // Cargo sets these for the test. ring's build script watches them, and would run again.
+        let prefixes = ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"];
+        for (variable, _) in std::env::vars_os() {
+            let text = variable.to_string_lossy();
+            if prefixes.iter().any(|it| text.starts_with(it)) {
+                build.env_remove(&variable);
+            }
+        }
         // The same features as the tests have, so that no dependency is compiled again.
         build.args(["build", "--locked", "--workspace", "--examples"]);
         build.args(["--bin", name]);
