@@ -311,11 +311,11 @@ show_encryption() {
     for node in "${nodes[@]}"; do wait_for_agent "$node"; done
     inside switch nft -f - <<END
 table netdev demo {
-    counter vxlan {}
+    counter plaintext {}
     counter wireguard {}
     chain count {
         type filter hook ingress devices = { to-a, to-b, to-c } priority 0
-        udp dport 8472 counter name vxlan
+        udp dport 8472 counter name plaintext
         udp dport 7960 counter name wireguard
     }
 }
@@ -324,7 +324,7 @@ END
         wait_for "$pod to connect through WireGuard" reaches_a_web "$pod" --connect-timeout 1
     done
     encrypted=$(seen_at_switch wireguard)
-    ((encrypted > 0 && $(seen_at_switch vxlan) == 0)) || fail "the pods' traffic is not encrypted"
+    ((encrypted > 0 && $(seen_at_switch plaintext) == 0)) || fail "the pods' traffic is not encrypted"
     say "both clients connect to a-web; the switch saw $encrypted WireGuard packets and no VXLAN"
     summary+=("WireGuard encrypted the traffic between nodes")
 }
