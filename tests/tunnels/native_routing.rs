@@ -54,14 +54,14 @@ impl<'a> SwitchPort<'a> {
             let hook = format!("type filter hook ingress device {port} priority {priority} ;");
             this.nft("add chain", &format!("{chain} {{ {hook} }}"));
         }
-        for counter in ["native", "vxlan"] {
+        for counter in ["native", "overlay"] {
             this.nft("add counter", counter);
         }
         for (pods, ttl) in PODS.into_iter().zip(["ip ttl", "ip6 hoplimit"]) {
             let rule = format!("count {pods} {ttl} != 255 counter name native");
             this.nft("add rule", &rule);
         }
-        this.nft("add rule", "count udp dport 8472 counter name vxlan");
+        this.nft("add rule", "count udp dport 8472 counter name overlay");
         this
     }
 
@@ -87,11 +87,11 @@ impl<'a> SwitchPort<'a> {
                 .as_u64()
                 .expect("a count")
         };
-        let before = (read("native"), read("vxlan"));
+        let before = (read("native"), read("overlay"));
         work();
         Sent {
             native: read("native") - before.0,
-            vxlan: read("vxlan") - before.1,
+            vxlan: read("overlay") - before.1,
         }
     }
 
