@@ -35,7 +35,7 @@ def draw(results: list[Result], caption: str) -> str:
     scale = BARS_WIDTH / max(1, *(max(it.max_ratio, it.aim or 0) for it in results))
     shapes = [
         text(16, 26, "Viaduct's rate relative to a baseline (higher is better)", 'font-size="14"'),
-        text(16, 44, "Bar: ratio of medians, red if below the aim. Line: range of the rounds. Circle: aim.", 'fill="#555"'),
+        text(16, 44, "Bar: ratio of medians, red below the aim. Line: range of rounds. Circle: aim.", 'fill="#555"'),
     ]
     top = TOP
     for group, members in groups(results):

@@ -437,7 +437,8 @@ def pod_values_are_rendered():
         pod["metadata"]["annotations"]["note"] = "a: #b"
         pod["spec"]["tolerations"] = [{"key": "edge"}]
         pod["spec"]["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1}]}}
-        muted = re.search(r'DEFAULT_FILTER: &str = "info(.*)"', (viaduct.ROOT / "control/process/src/log.rs").read_text())[1]
+        log_source = (viaduct.ROOT / "control/process/src/log.rs").read_text()
+        muted = re.search(r'DEFAULT_FILTER: &str = "info(.*)"', log_source)[1]
         pod["spec"]["containers"][0]["env"][1:1] = [{"name": "RUST_LOG", "value": f"debug{muted}"}, {"name": "TZ"}]
         found = render("ingress.enabled=true", *(prefix + it for it in settings))
         wrong += differences(list(wanted.values()), list(found.values()))
