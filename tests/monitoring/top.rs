@@ -219,7 +219,7 @@ fn without_a_terminal_output_is_plain_lines() {
         run_ok(command.args(["-c", &line]).stdin(Stdio::null()))
     };
     let text = run_top("--count 2");
-    let samples = text.matches(&format!("node {}: ", agent.name)).count();
+    let samples = text.matches(&format!("router {}: ", agent.name)).count();
     assert_eq!(samples, 2, "{text}");
     for pod in &pods {
         let line = format!("pod {}: up, from it ", pod.interface);

@@ -137,7 +137,7 @@ fn counts_become_rates() {
     assert_eq!(drops.collect::<Vec<_>>(), wanted);
     let text = now.text();
     for line in [
-        "node a\\u{1b}[2J: NOT READY",
+        "router a\\u{1b}[2J: NOT READY",
         "problem: the first",
         "datapaths: 25.0 % by workers, 75.0 % by kernel",
         "peers: 2 known, 1 with a problem",

@@ -9,7 +9,7 @@ impl NodeRates {
     /// what the line describes.
     pub fn text(&self) -> String {
         let ready = if self.ready { "ready" } else { "NOT READY" };
-        let mut out = format!("node {}: {ready}\n", self.node);
+        let mut out = format!("router {}: {ready}\n", self.node);
         for problem in &self.problems {
             let _ = writeln!(out, "problem: {problem}");
         }
