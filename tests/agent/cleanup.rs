@@ -20,6 +20,11 @@ fn kernel_state(at: &Namespace) -> String {
     ]
     .iter()
     .map(|words| at.run(words))
+    // `ip` also lists the externally learned neighbours, whose state changes with time.
+    .map(|text| {
+        let states = ["STALE", "DELAY", "PROBE"].iter();
+        states.fold(text, |text, state| text.replace(state, "REACHABLE"))
+    })
     .collect()
 }
 

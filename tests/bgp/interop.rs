@@ -156,10 +156,11 @@ impl Scenario {
     fn sessions_recover_and_name_the_cause(&mut self) {
         let [first, second, _] = &self.cluster.agents;
         let file = self.cluster.bed.directory.path().join("password");
+        // A connection attempt keeps its password while it retransmits its SYN.
+        fs::write(&file, "battery-staple").expect("a file");
         self.router.restart(|| {
             await_problem(first, "is down: the peer");
             await_problem(second, "is down: the peer");
-            fs::write(&file, "battery-staple").expect("a file");
         });
         await_problem(first, "the password is wrong");
         first.reload(|it| it.replace(&ASN.to_string(), "64888"));
