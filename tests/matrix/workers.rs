@@ -75,9 +75,9 @@ impl Probe {
             outcome = (0..MESSAGES).try_for_each(|_| self.exchange([SMALL; 2], timeout));
         });
         outcome?;
-        let is_limited = combination.limits().iter().any(|it| it.0 == server);
+        let has_egress_limit = combination.limits().contains(&(server, false));
         let replies = match combination.attachment() {
-            _ if is_limited => ordinary[0],
+            _ if has_egress_limit => ordinary[0],
             Attachment::NoFastPath => leased[0] + ordinary[0],
             _ => leased[0],
         };
