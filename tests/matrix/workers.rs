@@ -75,9 +75,11 @@ impl Probe {
             outcome = (0..MESSAGES).try_for_each(|_| self.exchange([SMALL; 2], timeout));
         });
         outcome?;
-        let has_egress_limit = combination.limits().contains(&(server, false));
+        let [has_ingress_limit, has_egress_limit] =
+            [true, false].map(|to_pod| combination.limits().contains(&(server, to_pod)));
         let replies = match combination.attachment() {
             _ if has_egress_limit => ordinary[0],
+            Attachment::XskPods | Attachment::NoFastPath if has_ingress_limit => ordinary[0],
             Attachment::NoFastPath => leased[0] + ordinary[0],
             _ => leased[0],
         };
