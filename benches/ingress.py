@@ -2,6 +2,9 @@
 """./dev bench ingress: requests through `viaduct ingress`, and through Debian's nginx and haproxy, to the same servers, in turn. wrk asks
 by HTTP/1.1, and h2load by HTTP/2 over TLS. The CPU time is that of the proxy alone, and varies less with other load than the rate.
 
+The peers set the same five forwarding headers as Viaduct. The load "logged" is "http1" with each proxy's default access log written
+to a file, and "handshakes" opens a new TLS 1.3 connection for each request.
+
 With --ceiling, a bare hyper proxy (ingress/examples/bare_proxy.rs) is measured too.
 
 With --many, only `viaduct ingress` is asked: one with one HTTPRoute and one certificate, and one with 10,000 HTTPRoutes and 1,000
@@ -17,6 +20,8 @@ All of it is on the loopback interface of a network namespace of its own, which 
 import argparse
 import base64
 import ctypes
+import functools
+import itertools
 import json
 import os
 import re
@@ -39,24 +44,31 @@ BARE = VIADUCT.parent / "examples/bare_proxy"
 CLONE_NEWNET = 0x40000000
 PR_SET_PDEATHSIG = 1
 HOST = "shop.example"
-PORTS = {"nginx": 8001, "haproxy": 8002, "viaduct": 8003, "bare": 8006}
+PORTS = {"viaduct": 8003, "bare": 8006}
 # The same for HTTPS.
-SECURE = {"nginx": 9001, "haproxy": 9002, "viaduct": 9003, "bare": 9006}
-# The longest answer is of a megabyte.
-BODIES = {"http1": "/", "large": "/long"}
+SECURE = {"viaduct": 9003, "bare": 9006}
+PEERS = ("nginx", "haproxy")
+# The forwarding headers that Viaduct sets, with their values for each of PEERS.
+FORWARDING = {
+    "X-Forwarded-For": ("$remote_addr", "%[src]"),
+    "X-Forwarded-Proto": ("$scheme", "%[ssl_fc,iif(https,http)]"),
+    "X-Forwarded-Port": ("$server_port", "%[dst_port]"),
+    "X-Forwarded-Host": ("$http_host", "%[req.hdr(host)]"),
+    "X-Real-IP": ("$remote_addr", "%[src]"),
+}
 
 # Who answers; and the proxy, each with connections that are used again.
 SERVER = """daemon off; error_log stderr; pid {folder}/server.pid; worker_processes 1;
 events {{ worker_connections 4096; }}
 http {{ access_log off; keepalive_requests 1000000; server {{ listen 127.0.0.2:9000; root {folder}; location = / {{ return 200 "hello\\n"; }} }} }}
 """
-NGINX = """daemon off; error_log stderr; pid {folder}/nginx.pid; worker_processes auto;
+NGINX = """daemon off; error_log stderr; pid {folder}/nginx-{http}.pid; worker_processes auto;
 events {{ worker_connections 4096; }}
-http {{ access_log off; keepalive_requests 1000000;
+http {{ access_log {log}; keepalive_requests 1000000; ssl_protocols TLSv1.2 TLSv1.3;
   upstream web {{ server 127.0.0.2:9000; keepalive 256; }}
   ssl_certificate {folder}/tls.pem; ssl_certificate_key {folder}/tls.pem;
-  server {{ listen 127.0.0.1:8001; listen 127.0.0.1:9001 ssl http2; server_name shop.example;
-    location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection ""; }} }} }}
+  server {{ listen 127.0.0.1:{http}; listen 127.0.0.1:{https} ssl http2; server_name shop.example;
+    location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection ""; {headers} }} }} }}
 """
 HAPROXY = """defaults
   mode http
@@ -65,8 +77,10 @@ HAPROXY = """defaults
   timeout connect 3s
   http-reuse always
 frontend all
-  bind 127.0.0.1:8002
-  bind 127.0.0.1:9002 ssl crt {folder}/tls.pem alpn h2,http/1.1
+  bind 127.0.0.1:{http}
+  bind 127.0.0.1:{https} ssl crt {folder}/tls.pem alpn h2,http/1.1
+  {log}
+  {headers}
   use_backend web if {{ hdr(host) -i shop.example }}
 backend web
   server one 127.0.0.2:9000
@@ -84,7 +98,7 @@ http = {http}
 https = {https}
 # Both are asked.
 redirect = false
-access_log = false
+access_log = {log}
 [[networks]]
 name = "default"
 vni = 1
@@ -118,12 +132,21 @@ KUBECONFIG = """{{current-context: bench, contexts: [{{name: bench, context: {{c
 """
 
 STARTED = []
+Proxy = namedtuple("Proxy", "process http https log")
+# Each takes a Proxy, the connections and the seconds, and returns the rate and any latency.
+LOADS = {
+    "http1": lambda it, *size: ask(it.http, "/", *size),
+    "large": lambda it, *size: ask(it.http, "/long", *size),
+    "http2": lambda it, *size: [ask_securely(it.https, HOST, *size)],
+    "logged": lambda it, *size: ask(it.http, "/", *size),
+    "handshakes": lambda it, *size: [handshake_rate(it.https, *size)],
+}
 
 
-def start(*command):
+def start(*command, stdout=None):
     """A process that ends with this one."""
     libc = ctypes.CDLL(None)
-    process = subprocess.Popen([*map(str, command)], preexec_fn=lambda: libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL))
+    process = subprocess.Popen([*map(str, command)], stdout=stdout, preexec_fn=lambda: libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL))
     STARTED.append(process)
     return process
 
@@ -150,6 +173,19 @@ def ask_securely(port, host, connections, seconds):
     if failed := re.search(r"requests: .* ([1-9]\d*) failed", said):
         print(f"port {port}: {failed[0]}", file=sys.stderr)
     return float(re.search(r"finished in .*?, ([\d.]+) req/s", said)[1])
+
+
+def handshake_rate(port: int, connections: int, seconds: int) -> float:
+    """Returns new TLS connections per second, each with a full handshake and one HTTP/1.1 request."""
+    command = ["h2load", "--h1", f"--requests={4 * connections}", f"--clients={4 * connections}"]
+    command += [f"--connect-to=127.0.0.1:{port}", f"https://{HOST}/"]
+    began, count = time.monotonic(), 0
+    while (elapsed := time.monotonic() - began) < seconds:
+        output = subprocess.run(command, text=True, capture_output=True, check=True).stdout
+        if f" {4 * connections} 2xx" not in output or "TLSv1.3" not in output:
+            sys.exit(f"port {port}: {output}")
+        count += 4 * connections
+    return count / elapsed
 
 
 def ask_all(port, hosts):
@@ -214,7 +250,7 @@ def ingress(folder, program, *site):
     return start(program, "ingress", "run", "--config", configure(folder, *site))
 
 
-def configure(folder, ports, hosts, certificates, more=""):
+def configure(folder, ports, hosts, certificates, more="", log=False):
     """Writes a configuration with a rule for each of these hosts, a certificate of its own for so many of them, and further objects."""
     http, https = ports
     secret, text = certify(folder), [OBJECTS, more]
@@ -227,40 +263,68 @@ def configure(folder, ports, hosts, certificates, more=""):
     objects.mkdir()
     (objects / "all.yaml").write_text("".join(text))
     file = folder / f"ingress-{http}"
-    file.write_text(INGRESS.format(folder=folder, http=http, https=https, source=f'manifests = "{objects}"'))
+    file.write_text(INGRESS.format(folder=folder, http=http, https=https, log=json.dumps(log), source=f'manifests = "{objects}"'))
     return file
+
+
+def start_proxy(folder: Path, options: argparse.Namespace, system: str, is_logged: bool) -> Proxy:
+    """Starts a proxy on unused ports, and waits until it serves."""
+    http, https = 8100 + len(STARTED), 9100 + len(STARTED)
+    file, log = folder / f"{system}-{http}", folder / f"access-{http}"
+    headers = {} if system.endswith("-plain") else FORWARDING
+    common = {"folder": folder, "http": http, "https": https}
+    if system.startswith("nginx"):
+        lines = " ".join(f"proxy_set_header {name} {value};" for name, (value, _) in headers.items())
+        file.write_text(NGINX.format(**common, headers=lines, log=log if is_logged else "off"))
+        command = ["nginx", "-c", file]
+    elif system.startswith("haproxy"):
+        lines = "\n  ".join(f"http-request set-header {name} {value}" for name, (_, value) in headers.items())
+        logging = "log stdout format raw daemon\n  option httplog" if is_logged else ""
+        file.write_text(HAPROXY.format(**common, headers=lines, log=logging))
+        command = ["haproxy", "-f", file]
+    elif system == "bare":
+        command = [BARE, f"127.0.0.1:{http}", f"127.0.0.1:{https}", "127.0.0.2:9000", folder / "tls.pem"]
+    else:
+        hosts = [HOST, *(f"host-{n}.example" for n in range(1, options.hosts))]
+        program = [options.baseline / "viaduct-ingress"] if system == "baseline" else [options.program, "ingress"]
+        command = [*program, "run", "--config", configure(folder, (http, https), hosts, 1, log=is_logged)]
+    with log.open("a") as output:
+        process = start(*command, stdout=output)
+    wait(http)
+    return Proxy(process, http, https, log)
 
 
 def compare(folder, said):
     """Asks all proxies."""
-    hosts = [HOST, *(f"host-{n}.example" for n in range(1, said.hosts))]
-    viaduct = ingress(folder, said.program, (PORTS["viaduct"], SECURE["viaduct"]), hosts, 1)
-    for name, text in (("nginx", NGINX), ("haproxy", HAPROXY)):
-        (folder / name).write_text(text.format(folder=folder))
-    proxies = {"nginx": start("nginx", "-c", folder / "nginx"), "haproxy": start("haproxy", "-f", folder / "haproxy"), "viaduct": viaduct}
-    if said.ceiling:
-        proxies["bare"] = start(BARE, *(f"127.0.0.1:{it['bare']}" for it in (PORTS, SECURE)), "127.0.0.2:9000", folder / "tls.pem")
-    for system in proxies:
-        wait(PORTS[system])
-    loads = {body: lambda it, path=path: ask(PORTS[it], path, said.connections, said.seconds) for body, path in BODIES.items()}
-    loads["http2"] = lambda it: [ask_securely(SECURE[it], HOST, said.connections, said.seconds)]
-    loads = {name: load for name, load in loads.items() if said.load in (None, name)}
+    certify(folder)
+    started = functools.cache(functools.partial(start_proxy, folder, said))
+    proxies = {}
+    for name in [said.load] if said.load else LOADS:
+        systems = [f"{it}-plain" for it in PEERS if said.plain_peers and name in ("http1", "http2")] + [*PEERS, "viaduct"]
+        systems += ["baseline"] * bool(said.baseline) + ["bare"] * (said.ceiling and name != "logged")
+        proxies[name] = {it: started(it, name == "logged") for it in systems}
     found = defaultdict(list)
     for number in range(said.rounds):
-        for name, load in loads.items():
-            for system, process in reversed(proxies.items()) if number % 2 else proxies.items():
-                before = used(process)
-                rate, *latency = load(system)
-                found[name, system].append((rate, (used(process) - before) / (rate * said.seconds) * 1e6, *latency))
+        for name, systems in proxies.items():
+            for system, proxy in reversed(systems.items()) if number % 2 else systems.items():
+                before, began = used(proxy.process), time.monotonic()
+                rate, *latency = LOADS[name](proxy, said.connections, said.seconds)
+                count = rate * (time.monotonic() - began)
+                found[name, system].append((rate, (used(proxy.process) - before) / count * 1e6, *latency))
+                if name == "logged" and (lines := proxy.log.read_bytes().count(b"\n")) < 0.9 * count:
+                    print(f"{system} logged only {lines} of {count:.0f} requests", file=sys.stderr)
+                os.truncate(proxy.log, 0)
     if said.json:
-        said.json.write_text(json.dumps({name: {system: [it[0] for it in found[name, system]] for system in proxies} for name in loads}))
+        said.json.write_text(json.dumps({name: {system: [it[0] for it in found[name, system]] for system in proxies[name]} for name in proxies}))
     print(f"requests a second, CPU time per request in us, and 99th percentile in ms; {said.connections} connections, medians of {said.rounds}:")
-    for name in loads:
-        medians = {system: [statistics.median(it) for it in zip(*found[name, system], strict=True)] for system in proxies}
+    for name, systems in proxies.items():
+        medians = {system: [statistics.median(it) for it in zip(*found[name, system], strict=True)] for system in systems}
         for system, (rate, *times) in medians.items():
-            print(f"  {name}, {system:8} {rate:9.0f}", *(f"{it:8.2f}" for it in times))
-        best = max(medians[it][0] for it in ("nginx", "haproxy"))
-        print(f"  {name}: viaduct has {medians['viaduct'][0] / best:.2f} of the better peer's rate")
+            print(f"  {name}, {system:13} {rate:9.0f}", *(f"{it:8.2f}" for it in times))
+        for system, suffix in itertools.product(("baseline", "viaduct"), ("-plain", "")):
+            if system in medians and f"nginx{suffix}" in medians:
+                ratio = medians[system][0] / max(medians[it + suffix][0] for it in PEERS)
+                print(f"  {name}: {system} has {ratio:.2f} of the better{suffix.replace('-', ' ')} peer's rate")
 
 
 def many(folder, said):
@@ -332,7 +396,7 @@ def changes(folder, said):
     api = large_cluster(folder, port)
     kubeconfig, file = folder / "kubeconfig", folder / "ingress-changes"
     kubeconfig.write_text(KUBECONFIG.format(port=api.listener.getsockname()[1]))
-    file.write_text(INGRESS.format(folder=folder, http=8005, https=9005, source=f'kubeconfig = "{kubeconfig}"'))
+    file.write_text(INGRESS.format(folder=folder, http=8005, https=9005, log="false", source=f'kubeconfig = "{kubeconfig}"'))
     start(said.program, "ingress", "run", "--config", file)
     wait(port, "host-9999.example")
     client, times = HTTPConnection("127.0.0.1", port, timeout=10), []
@@ -370,7 +434,9 @@ def main():
     arguments.add_argument("--changes", action="store_true", help="only the latency of a route change among 10,000")
     arguments.add_argument("--program", type=Path, default=VIADUCT, help="another build of viaduct")
     arguments.add_argument("--ceiling", action="store_true", help="also measure a bare hyper proxy")
-    arguments.add_argument("--load", choices=("http1", "http2", "large"), help="only small HTTP/1.1, small HTTP/2 or 1 MB responses")
+    arguments.add_argument("--baseline", type=Path, metavar="DIRECTORY", help="also measure the viaduct-ingress in it")
+    arguments.add_argument("--plain-peers", action="store_true", help="also measure the peers without forwarding headers")
+    arguments.add_argument("--load", choices=LOADS, help="only this load; large has 1 MB responses, the others small ones")
     arguments.add_argument("--json", type=Path, metavar="FILE", help="also write each round's rates")
     said = arguments.parse_args()
     if said.ceiling and not os.environ.get("VIADUCT_BINARIES"):
