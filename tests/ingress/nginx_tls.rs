@@ -71,6 +71,24 @@ fn the_default_certificate_serves_hosts_without_their_own() {
 }
 
 #[test]
+fn a_handshake_uses_the_first_key_share_of_the_client() {
+    let site = start_with("default_certificate = 'shop/a'", &[annotated("a", "")]);
+    site.certificate("a", "a");
+    wait_for("HTTPS", || get_https(&site, "a", &[]).0 == 200);
+    let client =
+        "openssl s_client -msg -connect 127.0.0.1:7443 -servername a -groups $0 </dev/null";
+    for groups in [
+        "X25519:P-384",
+        "P-256:P-384:X25519",
+        "P-384:X25519",
+        "P-384",
+    ] {
+        let trace = run_ok(site.namespace.command("sh").args(["-c", client, groups]));
+        assert_eq!(trace.matches("ClientHello").count(), 1, "{groups}");
+    }
+}
+
+#[test]
 fn backends_are_verified_and_get_a_client_certificate() {
     let cases = [
         ("good", "secret=shop/ours verify=on name=web", 200),

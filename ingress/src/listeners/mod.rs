@@ -378,7 +378,7 @@ async fn proxy_stream(
     if !target.terminates_tls {
         return target.forward(stream, &addrs).await;
     }
-    match timeout(HANDSHAKE_TIMEOUT, acceptor.plain_tls.accept(stream)).await {
+    match timeout(HANDSHAKE_TIMEOUT, acceptor.accept_plain_tls(stream)).await {
         Ok(Ok(stream)) => target.forward(stream, &addrs).await,
         Ok(Err(_)) | Err(_) => false,
     }

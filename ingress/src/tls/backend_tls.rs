@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
@@ -205,13 +206,17 @@ fn trust_store(authorities: Option<Vec<CertificateDer<'static>>>) -> Result<Root
     Ok(roots)
 }
 
-/// Returns the crypto provider for all TLS connections.
+/// Returns the crypto provider for all TLS connections. A backend gets a key share for the first
+/// group.
 #[expect(
     deprecated,
     reason = "the other provider, which has post-quantum algorithms, needs cmake and minutes to build"
 )]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(CryptoProvider {
+        kx_groups: vec![X25519, SECP256R1, SECP384R1],
+        ..rustls::crypto::ring::default_provider()
+    })
 }
 
 /// A certificate verifier that checks the chain, then any required subject alternative names.
