@@ -251,6 +251,11 @@ fn careless_requests_are_forwarded_and_bodies_stay_intact() {
             "GET /<a>?q={\"b\":\u{e9}} HTTP/1.1\r\nHost: plain",
             "/%3Ca%3E?q={%22b%22:%E9}",
         ),
+        (
+            "GET /?q={\"a\":1} HTTP/1.1\r\nHost: plain",
+            "/?q={%22a%22:1}",
+        ),
+        ("GET /?q=a<b HTTP/1.1\r\nHost: plain", "/?q=a%3Cb"),
         ("GET  /spaces  HTTP/1.1\r\nHost: plain", "/spaces"),
         ("GET /health HTTP/1.0", "/health"),
     ] {
