@@ -333,7 +333,7 @@ impl IngressProxy {
         let previous = self.shared.table.swap(table);
         let served: BTreeSet<_> = output.served.iter().map(ToString::to_string).collect();
         for gone in known.served.difference(&served) {
-            self.shared.metrics.forget(gone);
+            self.shared.metrics.requests.forget(gone);
         }
         *known = CompileSummary {
             problems: mem::take(&mut output.problems),

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_local;
 
 use crate::ProxyShared;
+use crate::telemetry::requests::WorkerMetrics;
 use crate::upstream::ConnectionPool;
 
 /// The total size of the backend connection pools, divided among the workers.
@@ -27,6 +28,7 @@ const MAX_MIRRORED: usize = 256;
 pub(crate) struct ProxyWorker {
     pub(crate) shared: Arc<ProxyShared>,
     pub(crate) pool: Rc<ConnectionPool>,
+    pub(crate) metrics: Arc<WorkerMetrics>,
     /// Limits the mirrored requests of all workers.
     pub(crate) mirror_slots: Arc<Semaphore>,
 }
@@ -104,6 +106,7 @@ fn start(
     let work = async move || {
         let pool = Rc::new(ConnectionPool::new(pool_size));
         let worker = Rc::new(ProxyWorker {
+            metrics: shared.metrics.requests.add_worker(),
             shared,
             pool: Rc::clone(&pool),
             mirror_slots,

@@ -30,12 +30,15 @@ use crate::telemetry::access::AccessLogRecord;
 use crate::transport::idle::{BusyGuard, StreamGuard};
 use crate::upload::Upload;
 
+/// A reference to a rule. Cloning it does not write to the count that all threads share.
+pub(super) type LocalRule = Rc<Arc<RoutingRule>>;
+
 /// The rule that a request matched, with the details of the match.
 pub(super) struct MatchedRule {
     /// The port number that the client connected to. Only the number is stored, because a reference
     /// to the `ListenPort` would keep an old routing table alive for the whole request.
     pub(super) port: u16,
-    pub(super) rule: Arc<RoutingRule>,
+    pub(super) rule: LocalRule,
     /// The normalized request path, if it differs from the path that the client sent.
     pub(super) path: Option<String>,
     pub(super) verdict: RequestVerdict,
@@ -110,7 +113,7 @@ impl Exchange {
             let upload = Upload::new(body, head.method.is_idempotent(), Arc::clone(activity));
             Rc::new(RefCell::new(upload))
         });
-        session.worker.shared.metrics.open.inc();
+        session.worker.metrics.begin_request();
         let began = Instant::now();
         Box::new(Self {
             busy: Some(activity.begin()),
@@ -277,9 +280,9 @@ impl Drop for Exchange {
     fn drop(&mut self) {
         let shared = &self.session.worker.shared;
         let took = self.began.elapsed();
-        let source = self.matched.as_ref().map(|it| &it.rule.source);
-        shared.metrics.record_request(source, self.status, took);
-        shared.metrics.open.dec();
+        let source = self.matched.as_ref().map(|it| &*it.rule.source);
+        let metrics = &self.session.worker.metrics;
+        metrics.end_request(source.unwrap_or_default(), self.status, took);
         let Some(log) = &shared.access else {
             return;
         };
@@ -295,7 +298,7 @@ impl Drop for Exchange {
             status: self.status,
             bytes: self.bytes,
             seconds: took.as_secs_f64(),
-            ingress: source.map(|it| &**it),
+            ingress: source,
             backend: self.backend().map(|it| &it.name[..]),
             endpoint: self.endpoint.as_ref().map(|it| it.0.address),
             agent: text(self.head.headers.get(USER_AGENT)),

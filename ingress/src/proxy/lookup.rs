@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::ptr;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use http::header::HOST;
@@ -80,10 +81,13 @@ pub(super) fn route(exchange: &mut Exchange) -> Result<(), Refusal> {
         headers: &head.headers,
     };
     let rule = port.find(&view).ok_or(NO_MATCH)?;
+    let last = session.last_rule.take().filter(|it| Arc::ptr_eq(it, rule));
+    let local = last.unwrap_or_else(|| Rc::new(Arc::clone(rule)));
+    session.last_rule.set(Some(Rc::clone(&local)));
     exchange.matched = Some(MatchedRule {
         verdict: port.verdict(rule, &view, origin(session, &head.headers)),
         port: port.number,
-        rule: Arc::clone(rule),
+        rule: local,
         path: (path != head.uri.path()).then(|| Cow::into_owned(path)),
     });
     exchange.annotated = certified;

@@ -38,7 +38,7 @@ use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 
-use self::exchange::Exchange;
+use self::exchange::{Exchange, LocalRule};
 use self::lookup::Refusal;
 use self::response::{Content, ResponseBody};
 pub(crate) use self::server::serve;
@@ -53,6 +53,8 @@ struct Session {
     worker: Rc<ProxyWorker>,
     client: Rc<ClientConnection>,
     info: ClientInfo,
+    /// The rule of the last request, which the next one is likely to match too.
+    last_rule: Cell<Option<LocalRule>>,
     /// The last policy that the client's certificate was checked against, and the result.
     verified: RefCell<Option<(Arc<ClientCertificatePolicy>, Verification)>>,
     /// The flag of a [`LenientStream`](crate::transport::lenient::LenientStream), if the connection is one.

@@ -62,6 +62,7 @@ pub(crate) async fn serve(
         info: ClientInfo::new(client.ip(), is_trusted, client.is_secure),
         worker,
         client: Rc::new(client),
+        last_rule: Cell::new(None),
         verified: RefCell::default(),
         expects_header,
         tunnel: Cell::new(None),

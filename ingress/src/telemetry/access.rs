@@ -13,6 +13,12 @@ use viaduct_process::escape;
 
 /// The maximum number of lines queued for the writer thread.
 const QUEUE_CAPACITY: usize = 16 << 10;
+/// The writer's pause after a batch. Without it, most lines would cost a wakeup and a write.
+const BATCH_INTERVAL: Duration = Duration::from_millis(2);
+/// The size of the writer's buffer, which is that of a pipe.
+const WRITE_BUFFER: usize = 64 << 10;
+/// The size that most lines fit into.
+const LINE_CAPACITY: usize = 512;
 
 /// One record of the access log.
 #[derive(Debug, Serialize)]
@@ -72,9 +78,10 @@ impl AccessLog {
 
     /// Queues a line, or counts it as lost if the queue is full.
     pub(crate) fn log(&self, line: &AccessLogRecord<'_>) {
-        let Ok(mut text) = serde_json::to_vec(line) else {
+        let mut text = Vec::with_capacity(LINE_CAPACITY);
+        if serde_json::to_writer(&mut text, line).is_err() {
             return;
-        };
+        }
         // JSON escapes only the ASCII control characters.
         if !text.is_ascii() {
             text = escape::document(&String::from_utf8_lossy(&text)).into_bytes();
@@ -98,7 +105,7 @@ impl AccessLog {
 }
 
 fn write(messages: &Receiver<Message>) -> io::Result<()> {
-    let mut out = io::BufWriter::new(io::stdout());
+    let mut out = io::BufWriter::with_capacity(WRITE_BUFFER, io::stdout());
     while let Ok(first) = messages.recv() {
         let more = messages.try_iter().take(QUEUE_CAPACITY);
         for message in std::iter::once(first).chain(more) {
@@ -111,6 +118,7 @@ fn write(messages: &Receiver<Message>) -> io::Result<()> {
             }
         }
         out.flush()?;
+        thread::sleep(BATCH_INTERVAL);
     }
     Ok(())
 }
