@@ -153,6 +153,30 @@ fn a_node_that_is_not_ready_announces_nothing_new() {
     router.await_next_hops(&WEB, &[]);
 }
 
+#[test]
+fn a_local_backend_attracts_traffic_only_once_it_is_programmed() {
+    let hosts = TopologyBuilder::<1>::new();
+    let router = Router::bird(&hosts.bed, &hosts.outside, &NODES);
+    service(&hosts.bed, "web", 7, "Local");
+    service(&hosts.bed, "marker", 8, "Cluster");
+    let keys = format!("{POOL}{}", peer("192.0.2.50", 65001, ""));
+    let cluster = hosts.start_with_keys([(1, "old"), (1, "new")], &keys);
+    let ([agent], bed) = (&cluster.agents, &cluster.bed);
+    let slices = |pod: usize| bed.slices("web", "[{port: 80}]", &[cluster.pods[pod].backend()]);
+    let ending = r#""conditions":{"ready":false,"serving":true,"terminating":true},"addresses""#;
+    bed.manifest("slices.yaml", &slices(0).replace("\"addresses\"", ending));
+    let is_last_resort = || router.paths(WEB[0]).contains("65001 65001");
+    wait_for("a last resort", is_last_resort);
+
+    let lock = lock_table(&agent.namespace);
+    bed.manifest("slices.yaml", &slices(1));
+    bed.remove_manifest("marker.yaml");
+    router.await_next_hops(&["203.0.113.8"], &[]);
+    assert!(is_last_resort());
+    drop(lock);
+    wait_for("a preferred route", || !is_last_resort());
+}
+
 /// The node's own BIRD has port 179, and a session with the same router.
 #[test]
 fn multihop_works_beside_another_speaker() {

@@ -170,7 +170,8 @@ impl Sessions {
         status.is_some_and(|it| it.established.is_some())
     }
 
-    /// Adopts the wanted plan. A node that is not ready adds no peer and no address.
+    /// Adopts the wanted plan. A node that is not ready adds no peer and no address, and remains a
+    /// last resort.
     fn advance(&mut self, is_ready: bool) {
         let adopt = |planned: &PlannedSession| {
             let (mut peer, mut routes) = (planned.peer.clone(), Arc::clone(&planned.routes));
@@ -181,7 +182,13 @@ impl Sessions {
                     .find(|it| it.peer.address == peer.address)?;
                 // The underlay addresses may be unknown, and a family without one loses its routes.
                 peer.next_hops = old.peer.next_hops;
-                Arc::make_mut(&mut routes).retain(|prefix, _| old.covers(prefix));
+                let before = old.routes();
+                Arc::make_mut(&mut routes).retain(|prefix, attributes| {
+                    if let Some(kept) = before.get(prefix).filter(|it| it.last_resort) {
+                        *attributes = Arc::clone(kept);
+                    }
+                    old.covers(prefix)
+                });
             }
             Some((peer, routes))
         };

@@ -21,6 +21,8 @@ use viaduct_router::{
 use viaduct_services::ServiceNode;
 use viaduct_services::ruleset::ServiceRuleset;
 
+use crate::services::programmed::ProgrammedServices;
+
 /// How long a new pod waits for its memif socket.
 const MEMIF_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -69,6 +71,7 @@ pub(crate) struct ServiceInput {
     pub(crate) ruleset: Arc<ServiceRuleset>,
     /// Whether nftables has `ruleset`.
     pub(crate) is_installed: bool,
+    pub(crate) programmed: watch::Sender<ProgrammedServices>,
 }
 
 /// The implementation of [`DataPlane`] through which the reconciler programs the [`Router`].
@@ -271,6 +274,8 @@ impl DataPlane for RouterDataPlane {
             let is_same = Arc::ptr_eq(&it.ruleset, rules)
                 && (it.is_installed, &it.node.host_addresses) == (installed, &host)
                 && it.node.has_flowtable == has_flowtable;
+            it.programmed
+                .send_modify(|known| known.retract(&it.ruleset.services, &rules.services));
             (it.ruleset, it.is_installed) = (Arc::clone(rules), installed);
             (it.node.host_addresses, it.node.has_flowtable) = (host, has_flowtable);
             !is_same

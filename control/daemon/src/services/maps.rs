@@ -17,12 +17,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_blocking};
 use viaduct_config::{Config, ForwardingMode};
-use viaduct_ir::{Frontend, Services, changes};
+use viaduct_ir::{Frontend, Services};
 use viaduct_reconciler::{AgentStatus, StatusHandle};
 use viaduct_router::{DsrBalancer, DsrDrops, SocketLb};
 use viaduct_services::{Mechanism, ServiceNode, ServicePlan};
 
 use super::dsr::DsrState;
+use super::programmed::ProgrammedServices;
 use super::socket_lb::SocketLbState;
 use super::socket_lb_pods::STARTUP_SCAN_INTERVAL;
 use crate::datapath::shared_router::{ServiceInput, SharedRouter};
@@ -40,8 +41,6 @@ pub(crate) struct ServiceMaps {
     pins: PathBuf,
     pub(crate) input: watch::Sender<ServiceInput>,
     programs: Arc<Mutex<Programs>>,
-    /// The last Services that both nftables and the maps had.
-    programmed: watch::Sender<Services>,
     pub(crate) problems: ProblemList,
     /// The counters as of the last sync, for which a report must not wait.
     pub(crate) dsr_drops: watch::Sender<DsrDrops>,
@@ -74,7 +73,6 @@ impl ServiceMaps {
             pins: config.runtime.pin_directory(&config.node.name),
             input: watch::Sender::new(input),
             programs: Arc::default(),
-            programmed: watch::Sender::default(),
             problems: ProblemList::default(),
             dsr_drops: watch::Sender::default(),
         }
@@ -103,14 +101,8 @@ impl ServiceMaps {
     /// local backend of each. Returns whether they do. A connection that arrives earlier is dropped,
     /// or gets no DSR.
     pub(crate) async fn await_frontends(&self, services: Option<&Services>) -> bool {
-        let mut programmed = self.programmed.subscribe();
-        let has_all = programmed.wait_for(|programmed| {
-            let mut changed = services.into_iter().flat_map(|it| changes(programmed, it));
-            changed.all(|(_, old, new)| {
-                let is_local = new.is_some_and(|it| !it.local_backends.is_empty());
-                old.is_some_and(|it| !is_local || !it.local_backends.is_empty())
-            })
-        });
+        let mut programmed = self.input.borrow().programmed.subscribe();
+        let has_all = programmed.wait_for(|known| services.is_none_or(|it| known.serves(it)));
         (tokio::time::timeout(PROGRAMMING_TIMEOUT, has_all).await).is_ok()
     }
 
@@ -126,6 +118,8 @@ impl ServiceMaps {
         loop {
             // An await before the write could let an outdated input resume the UDP flows.
             let input = inputs.borrow_and_update().clone();
+            let programmed = &input.programmed;
+            programmed.send_modify(|it| it.begin(&input.ruleset.services));
             plan.update(&input.node, &input.ruleset);
             if let Err(error) = (router.lock()).set_backends(&plan.fast_path, input.is_installed) {
                 tracing::warn!(%error, "new UDP flows go through netfilter, which is slower");
@@ -141,7 +135,7 @@ impl ServiceMaps {
                 pause = next_scan.unwrap_or(pause);
             }
             if input.is_installed {
-                self.programmed.send_replace(input.ruleset.services.clone());
+                programmed.send_modify(ProgrammedServices::finish);
             }
             tokio::select! {
                 Ok(()) = inputs.changed() => {}
