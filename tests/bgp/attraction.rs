@@ -133,14 +133,36 @@ fn a_shutdown_hands_over_and_a_restart_does_not() {
             .contains(&format!("192.0.2.{}", index + 1))
     };
 
-    agents[index].stop();
-    assert_eq!(router.next_hops(WEB[0]), [1, 2]);
-    assert!(exports(&agents[index], WEB[0]) && !answers(&agents[1 - index], WEB[0]));
+    let stop_in_place = |agents: &mut [TestAgent; 2]| {
+        agents[index].stop();
+        assert_eq!(router.next_hops(WEB[0]), [1, 2]);
+        assert!(exports(&agents[index], WEB[0]) && !answers(&agents[1 - index], WEB[0]));
+    };
+    stop_in_place(agents);
 
-    // A drained node stays a last resort, unless its host is known to stop.
+    // Neither a rolling update nor `systemctl restart` moves a cordoned node's traffic.
     edit_node(bed, index + 1, |it| {
         it["spec"]["unschedulable"] = true.into();
     });
+    for (state, deletion) in [
+        ("running", ", deletionTimestamp: '2026-01-01T00:00:00Z'"),
+        ("7 viaduct.service restart running", ""),
+    ] {
+        set_host_state(state);
+        let pod = format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: agent, namespace: viaduct, \
+             labels: {{app.kubernetes.io/name: viaduct}}{deletion}}}\n\
+             spec: {{nodeName: {}, hostNetwork: true}}\n",
+            agents[index].name
+        );
+        bed.manifest("agent.yaml", &pod);
+        agents[index].start();
+        await_established(&agents[index]);
+        await_both(agents);
+        stop_in_place(agents);
+    }
+
+    // After any other stop, it stays a last resort, unless its host is known to stop.
     for state in ["running", "stopping"] {
         set_host_state(state);
         agents[index].start();

@@ -95,6 +95,9 @@ pub struct Pod {
     /// Whether the pod is pending, needs an IP from the CNI plugin, and has no slow volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_ip: bool,
+    /// Whether a `hostNetwork` pod is being deleted. An exiting agent reads it for its own pod.
+    #[serde(skip)]
+    pub deleting: bool,
     /// The `serviceAccountName`, unless it is `default`.
     #[serde(
         default,

@@ -58,13 +58,27 @@ impl SystemdNotifier {
 
     /// Returns whether systemd supervises the agent, and is shutting the host down.
     pub(crate) async fn is_host_stopping(&self) -> bool {
+        self.reports(&["is-system-running"], "stopping").await
+    }
+
+    /// Returns whether systemd supervises the agent, and is restarting it.
+    pub(crate) async fn is_restarting(&self) -> bool {
+        self.reports(&["list-jobs", "viaduct.service"], "restart")
+            .await
+    }
+
+    /// Returns whether `systemctl` prints `word` when it runs with `arguments`.
+    async fn reports(&self, arguments: &[&str], word: &str) -> bool {
         if self.0.is_none() {
             return false;
         }
         let mut query = Command::new("systemctl");
-        query.arg("is-system-running").env_remove("NOTIFY_SOCKET");
-        let output = timeout(QUERY_TIMEOUT, query.kill_on_drop(true).output()).await;
-        matches!(output, Ok(Ok(it)) if it.stdout.starts_with(b"stopping"))
+        query.args(arguments).env_remove("NOTIFY_SOCKET");
+        let Ok(Ok(output)) = timeout(QUERY_TIMEOUT, query.kill_on_drop(true).output()).await else {
+            return false;
+        };
+        let text = String::from_utf8_lossy(&output.stdout);
+        text.split_whitespace().any(|it| it == word)
     }
 
     /// Periodically sends the `STATUS=` and `WATCHDOG=1` notifications to systemd. `WATCHDOG=1` is

@@ -56,7 +56,7 @@ impl Backends {
 /// An exit of the agent that is not a plain restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Departure {
-    /// The node is drained, so a shutdown may follow.
+    /// The node is drained and no restart is under way, so a shutdown may follow.
     Possible,
     /// The node is about to stop forwarding.
     Certain,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::time::timeout;
 use viaduct_config::{Config, OnExit};
+use viaduct_model::Pod;
 use viaduct_netlink::Kernel;
 use viaduct_process::signals::ShutdownSignals;
 use viaduct_reconciler::{Leftovers, has_fallback};
@@ -18,11 +19,15 @@ use crate::datapath::shared_router::SharedRouter;
 use crate::encryption::EncryptionManager;
 use crate::health::systemd::SystemdNotifier;
 use crate::load_balancer::attraction::{Departure, is_drained};
+use crate::orchestrator::StateSnapshot;
 use crate::process::panics;
 use crate::state::checkpoint::Checkpoint;
 
 /// The timeout for cleaning up after an interrupted startup.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How much later than the kubelet the agent may see the deletion of its pod.
+const DELETION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The interval between checks for threads that have panicked.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -44,10 +49,37 @@ pub(super) async fn announce_exit(
         || (announces && supervisor.is_host_stopping().await)
     {
         Some(Departure::Certain)
+    } else if let Some(node) = node.filter(|it| announces && !has_failed && is_drained(it)) {
+        // An autoscaler deletes the agent's pod before it removes the node.
+        let restarts =
+            !node.leaving && (supervisor.is_restarting().await || is_pod_replaced(handler).await);
+        (!restarts).then_some(Departure::Possible)
     } else {
-        (!has_failed && node.is_some_and(|it| is_drained(it))).then_some(Departure::Possible)
+        None
     };
     handler.features.stop(config, departure).await;
+}
+
+/// Returns whether the agent's pod is being deleted, as in a rolling update. A shutdown stops the
+/// pod without deleting it.
+async fn is_pod_replaced(handler: &ControlHandler) -> bool {
+    let mut states = handler.orchestrator.states();
+    let has_pod = own_pods(&states.borrow()).next().is_some();
+    let deleted = states.wait_for(|state| own_pods(state).all(|it| it.deleting));
+    has_pod
+        && timeout(DELETION_TIMEOUT, deleted)
+            .await
+            .is_ok_and(|it| it.is_ok())
+}
+
+/// Returns this node's pods of the agent's DaemonSet.
+fn own_pods(state: &StateSnapshot) -> impl Iterator<Item = &Pod> {
+    let node = &state.desired.config().node.name;
+    let pods = state.cluster.iter().flat_map(|it| &it.cluster.pods);
+    pods.filter_map(move |(name, pod)| {
+        let label = pod.labels.get("app.kubernetes.io/name")?;
+        (&*name.namespace == "viaduct" && label == "viaduct" && pod.is_on(node)).then_some(&**pod)
+    })
 }
 
 /// Prepares the BGP sessions for an exit during startup.

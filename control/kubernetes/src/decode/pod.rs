@@ -150,6 +150,7 @@ impl StoredKind for PodObject {
                 && !spec.may_await_volumes(),
             addresses,
             host_network,
+            deleting: host_network && self.metadata.deletion_timestamp.is_some(),
             service_account: (spec.service_account_name.as_str())
                 .filter(|it| !["", "default"].contains(it))
                 .map(|it| intern(it.into())),
