@@ -69,6 +69,28 @@ fn routes_survive_a_restart_but_no_power_loss(daemon: Daemon, subnet: &str) {
         let metrics = agent.namespace.http("http://127.0.0.1:7951/metrics", &[]);
         metrics.is_some_and(|(_, text)| text.contains("viaduct_bfd_session_up{peer=\"tor\"} 1"))
     });
+
+    // Removing the profile costs no route, and neither does the next restart.
+    let removals = router.removals();
+    agent.stop();
+    agent.edit_config("bfd_profile =", "#bfd =");
+    for _ in 0..2 {
+        agent.start();
+        await_established(agent);
+        wait_for("a dormant session", || {
+            let sessions = router.output(match daemon {
+                Daemon::Frr => "vtysh --vty_socket $D -c 'show bfd peers'",
+                _ => "birdc -s $D/control show bfd sessions",
+            });
+            assert_eq!(router.removals(), removals);
+            sessions.contains("70000ms") || sessions.contains("4200.000")
+        });
+        // The agent replies only to the next packet from the router.
+        sleep(Duration::from_millis(1500));
+        assert_eq!(sessions(agent)[0].failures["cease"], 0);
+        agent.kill();
+    }
+    assert_eq!(router.removals(), removals);
 }
 
 #[test]
@@ -112,7 +134,7 @@ fn a_taken_port_routed_packets_and_removal_are_handled() {
         assert_eq!(bfd(agent).failures, failures);
     }
 
-    // An agent without BFD turns the inherited session off, and never reports a failure.
+    // An agent without BFD keeps the inherited session up, until the router ends it.
     agent.stop();
     agent.edit_config("bfd_profile =", "#bfd =");
     let mut reply = [0; 24];
@@ -123,5 +145,11 @@ fn a_taken_port_routed_packets_and_removal_are_handled() {
         send(up, 255);
         router.recv(&mut reply).is_ok()
     });
-    assert_eq!(reply[1] >> 6, admin_down);
+    assert_eq!(reply[1] >> 6, up);
+    wait_for("the port to be free", || {
+        send(admin_down, 255);
+        agent
+            .namespace
+            .enter(|| UdpSocket::bind("0.0.0.0:3784").is_ok())
+    });
 }

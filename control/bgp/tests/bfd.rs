@@ -115,6 +115,22 @@ fn turning_bfd_off_is_no_failure() {
 }
 
 #[test]
+fn a_dormant_session_neither_fails_nor_starts() {
+    let mut link = Link::up();
+    link.sides[NODE].configure(Some(Profile::DORMANT));
+    link.run(1000);
+    link.muted = [true, false];
+    link.run(200_000);
+    assert_eq!(link.states(), [(true, 0); 2]);
+    link.muted = [false, true];
+    link.run(4000);
+    link.sides[ROUTER] = Session::new(PROFILE, 3.try_into().unwrap(), link.now);
+    link.muted = [false; 2];
+    link.run(20_000);
+    assert_eq!(link.states(), [(false, 0); 2]);
+}
+
+#[test]
 fn invalid_packets_are_discarded() {
     let down = *b"\x20\x40\x03\x18\0\0\0\x02\0\0\0\x01\0\x0f\x42\x40\0\x04\x93\xe0\0\0\0\0";
     let packet = Packet::parse(&down).unwrap();

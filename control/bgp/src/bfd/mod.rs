@@ -5,7 +5,8 @@
 //! A session survives a planned restart. The exiting agent raises its transmit interval until the
 //! router's detection time covers the restart. The next agent listens before it transmits, and
 //! resumes the session from the router's packet. AdminDown cannot do this job, because BIRD 2.0
-//! treats it as a failure.
+//! and FRR 8.4 treat it as a failure, against RFC 5882 section 3.2. For the same reason, a session
+//! whose profile is removed stays up as [`Profile::DORMANT`] until the router ends it.
 
 pub(crate) mod driver;
 mod packet;

@@ -33,6 +33,16 @@ pub struct Profile {
 }
 
 impl Profile {
+    /// The replacement for a removed profile. It keeps a session up, but starts none and counts no
+    /// failure. Its detection time of 70 minutes fits 32 bits of microseconds, and its transmit
+    /// interval is above the configurable range.
+    pub const DORMANT: Self = Self {
+        receive_interval_ms: 1000,
+        transmit_interval_ms: 70_000,
+        detect_multiplier: 60,
+        passive: true,
+    };
+
     /// Returns a profile with which the peer tolerates `pause` seconds without a packet.
     #[must_use]
     pub fn tolerating(mut self, pause: u16) -> Self {
@@ -154,6 +164,9 @@ impl Session {
                 (self.state, self.diagnostic) = (State::Down, NEIGHBOR_SIGNALED_DOWN);
                 self.error = Some("the peer has turned BFD off");
             }
+            (State::Down, State::Down) if self.profile == Profile::DORMANT => {
+                self.error = Some("the profile has been removed");
+            }
             (State::Down, State::Down) => self.state = State::Init,
             (State::Down, State::Up) if !is_resumed => {}
             (State::Down | State::Init, State::Init | State::Up) => {
@@ -172,7 +185,7 @@ impl Session {
     }
 
     fn fail(&mut self, diagnostic: u8) {
-        self.failures += u64::from(self.state == State::Up);
+        self.failures += u64::from(self.state == State::Up && self.profile != Profile::DORMANT);
         if matches!(self.state, State::Init | State::Up) {
             (self.state, self.diagnostic) = (State::Down, diagnostic);
         }

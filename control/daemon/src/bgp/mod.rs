@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use viaduct_bgp::{Peer, Routes, Speaker};
+use viaduct_bgp::{Peer, Routes, Speaker, bfd};
 use viaduct_config::Config;
 use viaduct_reconciler::StatusHandle;
 use viaduct_router::set_tcp_md5_key;
@@ -115,6 +115,7 @@ impl BgpManager {
             let synced = state.cluster.as_ref().is_none_or(|it| it.synced);
             self.lock().synced = synced;
             if synced || !is_on {
+                pending |= self.lock().has_dormant_bfd_ended();
                 if pending {
                     pending = is_on && (facts.departure.is_some() || !is_ready().await);
                     self.lock().advance(!pending);
@@ -170,16 +171,31 @@ impl Sessions {
         status.is_some_and(|it| it.established.is_some())
     }
 
+    /// Returns whether the router may have a BFD session with this node that is up.
+    fn expects_bfd(&self, peer: &Peer) -> bool {
+        let status = self.speaker.as_ref().and_then(|it| it.status(peer.address));
+        peer.bfd.is_some() && status.and_then(|it| it.bfd?.error).is_none()
+    }
+
+    fn has_dormant_bfd_ended(&self) -> bool {
+        let mut peers = self.announced.iter().map(|it| &it.peer);
+        peers.any(|it| it.bfd == Some(bfd::Profile::DORMANT) && !self.expects_bfd(it))
+    }
+
     /// Adopts the wanted plan. A node that is not ready adds no peer and no address, and remains a
     /// last resort.
     fn advance(&mut self, is_ready: bool) {
         let adopt = |planned: &PlannedSession| {
             let (mut peer, mut routes) = (planned.peer.clone(), Arc::clone(&planned.routes));
+            let old = self
+                .announced
+                .iter()
+                .find(|it| it.peer.address == peer.address);
+            if old.is_some_and(|it| self.expects_bfd(&it.peer)) {
+                peer.bfd.get_or_insert(bfd::Profile::DORMANT);
+            }
             if !is_ready {
-                let old = self
-                    .announced
-                    .iter()
-                    .find(|it| it.peer.address == peer.address)?;
+                let old = old?;
                 // The underlay addresses may be unknown, and a family without one loses its routes.
                 peer.next_hops = old.peer.next_hops;
                 let before = old.routes();
