@@ -22,7 +22,7 @@ use viaduct_reconciler::StatusHandle;
 use viaduct_router::set_tcp_md5_key;
 
 use self::peer_file::Announced;
-use self::plan::{InputTracker, Inputs, Plan, PlannedSession};
+use self::plan::{Plan, PlannedSession, Planner};
 pub(crate) use self::status::BgpStatus;
 use crate::load_balancer::attraction::{Departure, LocalFacts};
 use crate::orchestrator::StateSnapshot;
@@ -97,21 +97,14 @@ impl BgpManager {
         mut departure: watch::Receiver<Option<Departure>>,
         is_ready: impl AsyncFn() -> bool,
     ) -> Infallible {
-        let (mut known, mut pending) = (None, true);
-        let mut tracker = InputTracker::default();
+        let (mut planner, mut pending) = (Planner::default(), true);
         loop {
             let state = states.borrow_and_update().clone();
             let config = state.desired.config();
             let is_on = config.bgp.is_some();
             let facts = LocalFacts::new(&agent.get(), *departure.borrow_and_update());
-            let inputs = tracker.update(&state, &agent.get().underlay_addresses, facts);
-            if inputs != known {
-                let wanted = inputs.as_ref().map(Inputs::plan).unwrap_or_default();
-                self.lock().wanted = wanted;
-                pending = true;
-            }
-            // The newest maps share structure with the next ones, which speeds up comparing.
-            known = inputs;
+            let addresses = agent.get().underlay_addresses.clone();
+            pending |= planner.update(&mut self.lock().wanted, &state, &addresses, facts);
             let synced = state.cluster.as_ref().is_none_or(|it| it.synced);
             self.lock().synced = synced;
             if synced || !is_on {

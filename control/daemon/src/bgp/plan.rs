@@ -3,7 +3,7 @@
 //! A node that is not ready keeps its routes, but adds none. [`attraction`] decides about each
 //! load-balancer IP.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -13,8 +13,10 @@ use viaduct_config::{BgpAdvertisementConfig, BgpConfig, BgpPeerConfig, LoadBalan
 use viaduct_model::{Node, ObjectName, Objects, Service};
 
 use crate::load_balancer::attraction::{Attraction, Channel, LocalFacts, attraction};
-use crate::load_balancer::{BackendTracker, NodeBackends, local_services};
+use crate::load_balancer::{AssignedServices, BackendTracker, NodeBackends, local_services};
 use crate::orchestrator::StateSnapshot;
+
+type Services = Objects<ObjectName, Service>;
 
 /// The sessions that this node should have.
 #[derive(Default)]
@@ -32,38 +34,57 @@ pub(super) struct PlannedSession {
     pub(super) routes: Arc<Routes>,
 }
 
-/// Everything on which the [`Plan`] depends. Changes to other nodes and their endpoints leave it
-/// equal.
+/// Everything on which the [`Plan`] depends, apart from this node's backends. Changes to other nodes
+/// and to endpoints leave it equal.
 #[derive(PartialEq)]
-pub(super) struct Inputs {
+struct Inputs {
     bgp: BgpConfig,
     balancer: Option<LoadBalancerConfig>,
     /// This node, or `None` if it has been deleted.
     node: Option<Arc<Node>>,
     pod_cidrs: Vec<IpNet>,
     next_hops: NextHops,
-    /// The Services, with the addresses that they may use.
-    services: Objects<ObjectName, Service>,
-    backends: NodeBackends,
+    assigned: Arc<AssignedServices>,
     facts: LocalFacts,
 }
 
-/// Extracts the [`Inputs`] from successive states.
+/// Keeps a [`Plan`] up to date with successive states.
 #[derive(Default)]
-pub(super) struct InputTracker {
+pub(super) struct Planner {
+    known: Option<(Inputs, NodeBackends)>,
     backends: BackendTracker,
     /// Whether a missing Node counts as deleted. Manifests need not have one.
     expects_node: bool,
 }
 
-impl InputTracker {
-    /// Collects the inputs for a node with these underlay addresses. Returns `None` if BGP is off.
+impl Planner {
+    /// Updates the `plan` of the previous call. Returns whether its inputs have changed.
     pub(super) fn update(
+        &mut self,
+        plan: &mut Plan,
+        state: &StateSnapshot,
+        addresses: &[IpAddr],
+        facts: LocalFacts,
+    ) -> bool {
+        let new = self.collect(state, addresses, facts);
+        let old = std::mem::replace(&mut self.known, new);
+        match (&old, &self.known) {
+            (Some((old, before)), Some((new, after))) if old == new => {
+                new.amend(plan, before, after)
+            }
+            (_, Some((new, backends))) => *plan = new.plan(&new.assigned.services, backends),
+            (_, None) => *plan = Plan::default(),
+        }
+        old != self.known
+    }
+
+    /// Collects the inputs for a node with these underlay addresses. Returns `None` if BGP is off.
+    fn collect(
         &mut self,
         state: &StateSnapshot,
         addresses: &[IpAddr],
         facts: LocalFacts,
-    ) -> Option<Inputs> {
+    ) -> Option<(Inputs, NodeBackends)> {
         let config = state.desired.config();
         let bgp = config.bgp.clone()?;
         let pod_cidrs = config.networks.first()?.pod_prefixes.clone();
@@ -73,7 +94,7 @@ impl InputTracker {
             self.expects_node |= node.is_some() || (source.synced && config.has_api_servers());
             backends = self.backends.update(config, source);
         }
-        Some(Inputs {
+        let inputs = Inputs {
             bgp,
             balancer: config.load_balancer.clone(),
             node: node.or_else(|| (!self.expects_node).then(Arc::default)),
@@ -82,22 +103,47 @@ impl InputTracker {
                 .iter()
                 .copied()
                 .rfold(NextHops::default(), NextHops::with),
-            services: state.assigned.services.clone(),
-            backends,
+            assigned: Arc::clone(&state.assigned),
             facts,
-        })
+        };
+        Some((inputs, backends))
     }
 }
 
 impl Inputs {
-    pub(super) fn plan(&self) -> Plan {
+    /// Recomputes only the routes that a change of backends can affect: those within the widest
+    /// aggregate of each of their IPs.
+    fn amend(&self, plan: &mut Plan, before: &NodeBackends, after: &NodeBackends) {
+        let ips = before
+            .changes(after)
+            .flat_map(|it| self.assigned.local_ips(it));
+        let scopes = ips.filter_map(|ip| {
+            let all = self.bgp.advertisements.iter();
+            let lengths = all.map(|it| it.aggregation_lengths[usize::from(ip.is_ipv6())]);
+            Some(IpNet::new(*ip, lengths.min()?).ok()?.trunc())
+        });
+        for scope in scopes.collect::<BTreeSet<_>>() {
+            let range = scope..=IpNet::from(scope.broadcast());
+            let part = self.plan(&self.assigned.within([scope]), after);
+            for (session, part) in plan.sessions.iter_mut().zip(part.sessions) {
+                let routes = Arc::make_mut(&mut session.routes);
+                while let Some((&prefix, _)) = routes.range(range.clone()).next() {
+                    routes.remove(&prefix);
+                }
+                let new = part.routes.range(range.clone());
+                routes.extend(new.map(|(prefix, it)| (*prefix, Arc::clone(it))));
+            }
+        }
+    }
+
+    fn plan(&self, services: &Services, backends: &NodeBackends) -> Plan {
         let Some(node) = &self.node else {
             return Plan {
                 lacks_node: true,
                 ..Plan::default()
             };
         };
-        let attracted = self.attracted(node);
+        let attracted = self.attracted(node, services, backends);
         let mut plan = Plan::default();
         for peer in self
             .bgp
@@ -116,17 +162,22 @@ impl Inputs {
             plan.sessions.push(PlannedSession {
                 name: peer.name.clone(),
                 peer: settings(peer, self.next_hops),
-                routes: Arc::new(self.routes(peer, node, &attracted)),
+                routes: Arc::new(self.routes(peer, node, services, &attracted)),
             });
         }
         plan
     }
 
     /// Returns the IPs that this node attracts, each with whether it is only a last resort.
-    fn attracted(&self, node: &Node) -> BTreeMap<IpAddr, bool> {
-        let all = local_services(&self.services).into_iter();
+    fn attracted(
+        &self,
+        node: &Node,
+        services: &Services,
+        backends: &NodeBackends,
+    ) -> BTreeMap<IpAddr, bool> {
+        let all = local_services(services).into_iter();
         all.filter_map(|(address, local)| {
-            let (config, backends) = (self.balancer.as_ref()?, self.backends.get(address, &local));
+            let (config, backends) = (self.balancer.as_ref()?, backends.get(address, &local));
             match attraction(config, Channel::Bgp, node, self.facts, backends) {
                 Attraction::Preferred => Some((address, false)),
                 Attraction::LastResort(_) => Some((address, true)),
@@ -140,6 +191,7 @@ impl Inputs {
         &self,
         peer: &BgpPeerConfig,
         node: &Node,
+        services: &Services,
         attracted: &BTreeMap<IpAddr, bool>,
     ) -> Routes {
         let mut routes = Routes::new();
@@ -155,7 +207,7 @@ impl Inputs {
         for (local, last_resort) in [(false, false), (false, true), (true, false), (true, true)] {
             for advertisement in selected.clone().filter(|it| !it.pod_cidrs) {
                 let includes = |it: &IpAddr| attracted.get(it) == Some(&last_resort);
-                let prefixes = self.service_prefixes(advertisement, local, includes);
+                let prefixes = self.service_prefixes(advertisement, services, local, includes);
                 add_routes(&mut routes, prefixes, advertisement, last_resort);
             }
         }
@@ -167,13 +219,14 @@ impl Inputs {
     fn service_prefixes(
         &self,
         advertisement: &BgpAdvertisementConfig,
+        services: &Services,
         local: bool,
         includes: impl Fn(&IpAddr) -> bool,
     ) -> Vec<IpNet> {
         let pools = self.balancer.iter().flat_map(|it| &it.pools);
         let pools = pools.filter(|it| advertisement.has_pool(&it.name));
         let ranges: Vec<_> = pools.flat_map(|it| &it.addresses).collect();
-        let services = self.services.values().filter(|service| {
+        let services = services.values().filter(|service| {
             let request = service.balancing.as_ref();
             service.local_outside == local
                 && request.is_some_and(|it| advertisement.service_selectors.matches(&it.labels))

@@ -26,6 +26,8 @@ pub struct AssignedServices {
     /// Kubernetes objects come from manifest files, each Service also has the load-balancer IPs
     /// that are leased to it.
     pub services: Objects<ObjectName, Service>,
+    /// Each load-balancer IP with each of its Services, sorted.
+    by_ip: Vec<(IpAddr, ObjectName)>,
     /// The addresses that must not be allocated from any load-balancer IP pool.
     pub(crate) reserved: BTreeSet<IpAddr>,
     /// The subnets of the underlay interface. Empty if the load balancer is off.
@@ -127,6 +129,11 @@ impl AddressAssigner {
             let mut assigned = self.assign(config, cluster);
             let closed = ignored::closed_addresses(config, &assigned.services);
             assigned.problems.extend(closed);
+            for (name, service) in &assigned.services {
+                let ips = service.balanced.iter();
+                assigned.by_ip.extend(ips.map(|it| (*it, name.clone())));
+            }
+            assigned.by_ip.sort_unstable();
             if assigned != *self.assigned {
                 self.assigned = Arc::new(assigned);
             }
@@ -192,6 +199,28 @@ impl AddressAssigner {
 }
 
 impl AssignedServices {
+    /// Returns the load-balancer IPs of a Service, if it has `externalTrafficPolicy: Local`.
+    pub(crate) fn local_ips(&self, name: &ObjectName) -> &[IpAddr] {
+        let service = self.services.get(name).filter(|it| it.local_outside);
+        service.map_or(&[], |it| &it.balanced[..])
+    }
+
+    /// Returns the Services that have a load-balancer IP in any of `prefixes`.
+    pub(crate) fn within(
+        &self,
+        prefixes: impl IntoIterator<Item = impl Into<IpNet>>,
+    ) -> Objects<ObjectName, Service> {
+        let found = prefixes.into_iter().flat_map(|prefix| {
+            let prefix: IpNet = prefix.into();
+            let first = self.by_ip.partition_point(|it| it.0 < prefix.network());
+            let rest = self.by_ip[first..].iter();
+            rest.take_while(move |it| prefix.contains(&it.0))
+        });
+        found
+            .filter_map(|(_, name)| Some((name.clone(), Arc::clone(self.services.get(name)?))))
+            .collect()
+    }
+
     /// Gives each Service its load-balancer IPs from `allocation`. `fresh` is the allocation that a
     /// node would compute if it knew of no existing IP leases. A problem is reported for each
     /// Service whose IPs differ between the two allocations.

@@ -29,7 +29,7 @@ pub(crate) fn local_services(
 }
 
 /// Returns the name of the Service to which the slice `name` belongs.
-pub(super) fn service_of(name: &ObjectName, slice: &EndpointSlice) -> ObjectName {
+pub(crate) fn service_of(name: &ObjectName, slice: &EndpointSlice) -> ObjectName {
     ObjectName {
         namespace: name.namespace.clone(),
         name: slice.service.clone(),
@@ -40,6 +40,12 @@ impl NodeBackends {
     pub(super) fn add(&mut self, service: &ObjectName, endpoint: IpAddr, state: Backends) {
         let best = &mut self.0.entry(service.clone()).or_default()[usize::from(endpoint.is_ipv6())];
         *best = state.max(*best);
+    }
+
+    /// Returns the Services whose backends differ in `other`, some of them twice.
+    pub(crate) fn changes<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a ObjectName> {
+        let names = self.0.keys().chain(other.0.keys());
+        names.filter(move |it| self.0.get(*it) != other.0.get(*it))
     }
 
     /// Returns the backends for `address`, which must serve all its [`local_services`].

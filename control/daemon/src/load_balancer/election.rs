@@ -108,7 +108,7 @@ impl<'a> Election<'a> {
     pub(crate) fn run(&self, services: &Objects<ObjectName, Service>) -> NodeAssignment {
         let (live, me) = (self.live, self.me);
         let (unknown, none) = (Node::default(), NodeBackends::default());
-        let backends = backends_by_node(self.cluster);
+        let backends = backends_by_node(self.cluster, services);
         let candidate = |name: &'a str| Candidate {
             id: ElectionCandidate::new(name),
             node: self.cluster.nodes.get(name).map_or(&unknown, |it| &**it),
@@ -201,15 +201,14 @@ impl<'a> Election<'a> {
     }
 }
 
-fn backends_by_node(cluster: &Cluster) -> BTreeMap<&str, NodeBackends> {
+fn backends_by_node<'a>(
+    cluster: &'a Cluster,
+    services: &Objects<ObjectName, Service>,
+) -> BTreeMap<&'a str, NodeBackends> {
     let mut all = BTreeMap::<_, NodeBackends>::new();
     for (name, slice) in &cluster.slices {
         let service = service_of(name, slice);
-        if cluster
-            .services
-            .get(&service)
-            .is_some_and(|it| it.local_outside)
-        {
+        if services.get(&service).is_some_and(|it| it.local_outside) {
             for it in &slice.endpoints {
                 if let Some(node) = it.node.as_deref() {
                     all.entry(node)

@@ -21,7 +21,7 @@ use viaduct_model::{
 };
 
 pub use self::assigner::{AddressAssigner, AssignedServices};
-pub(crate) use self::backends::{BackendTracker, NodeBackends, local_services};
+pub(crate) use self::backends::{BackendTracker, NodeBackends, local_services, service_of};
 pub(crate) use self::election::{Election, EntryNodes, LiveNodes, Unannounced, live_nodes};
 pub use self::ignored::IGNORED_VALUE;
 

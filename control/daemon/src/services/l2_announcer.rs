@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use viaduct_balancer::{Announcer, AnnouncerRoles};
 use viaduct_config::{BgpConfig, Config, LoadBalancerConfig};
 use viaduct_gossip::GossipHandle;
+use viaduct_ir::changes;
 use viaduct_kubernetes::LbStatusUpdates;
 use viaduct_model::{Cluster, ObjectName, ObjectRef, Problem};
 use viaduct_netlink::Kernel;
@@ -22,8 +23,8 @@ use super::maps::ServiceMaps;
 use super::pmtu_relay::PmtuRelay;
 use crate::load_balancer::attraction::{Departure, LocalFacts};
 use crate::load_balancer::{
-    AssignedServices, BackendTracker, Election, EntryNodes, LiveNodes, NodeBackends,
-    ServiceAddresses, Unannounced, allocation, exclusion_problem, live_nodes, routed_prefixes,
+    AssignedServices, BackendTracker, Election, LiveNodes, NodeBackends, ServiceAddresses,
+    Unannounced, allocation, exclusion_problem, live_nodes, routed_prefixes, service_of,
     service_ref,
 };
 use crate::orchestrator::StateSnapshot;
@@ -174,19 +175,55 @@ struct ElectionInputs {
 }
 
 impl ElectionInputs {
-    /// Checks whether `self` and `other` result in the same allocation of load-balancer IPs and the
-    /// same election of announcing nodes. Ignores differences in unrelated objects, such as pods.
-    fn is_equivalent(&self, other: &Self) -> bool {
-        self.cluster.services == other.cluster.services
-            && self.cluster.slices == other.cluster.slices
+    /// Returns the IPs whose election can differ in `other`. Returns `None` if all can, and so can
+    /// the allocation.
+    fn changed_ips(&self, other: &Self) -> Option<BTreeSet<IpAddr>> {
+        let is_same = self.cluster.services == other.cluster.services
             && self.cluster.nodes == other.cluster.nodes
             && self.assigned == other.assigned
             && self.balancer == other.balancer
             && self.bgp == other.bgp
-            && self.backends == other.backends
             && self.facts == other.facts
             && self.live == other.live
-            && self.joined == other.joined
+            && self.joined == other.joined;
+        let slices = changes(&self.cluster.slices, &other.cluster.slices);
+        let services = slices
+            .flat_map(|(name, old, new)| {
+                old.into_iter()
+                    .chain(new)
+                    .map(move |it| service_of(name, it))
+            })
+            .chain(self.backends.changes(&other.backends).cloned());
+        let ips = services.flat_map(|it| self.assigned.local_ips(&it));
+        is_same.then(|| ips.copied().collect())
+    }
+}
+
+/// The IPs that an election covers. `None` means all.
+#[derive(Clone, Copy)]
+struct Scope<'a>(Option<&'a BTreeSet<IpAddr>>);
+
+impl Scope<'_> {
+    fn update_set(self, known: &mut BTreeSet<IpAddr>, new: BTreeSet<IpAddr>) {
+        let Some(ips) = self.0 else {
+            *known = new;
+            return;
+        };
+        for ip in ips {
+            known.remove(ip);
+            known.extend(new.get(ip));
+        }
+    }
+
+    fn update_map<T>(self, known: &mut BTreeMap<IpAddr, T>, mut new: BTreeMap<IpAddr, T>) {
+        let Some(ips) = self.0 else {
+            *known = new;
+            return;
+        };
+        for ip in ips {
+            known.remove(ip);
+            known.extend(new.remove_entry(ip));
+        }
     }
 }
 
@@ -201,6 +238,8 @@ struct L2Controller {
     /// that have no status yet.
     chosen: ServiceAddresses,
     exported: BTreeSet<IpAddr>,
+    /// The IPs that only nodes with the exclusion label could announce.
+    excluded: BTreeSet<IpAddr>,
     /// The load-balancer prefixes that routers send to the nodes.
     routed: Vec<IpNet>,
     relay: Option<PmtuRelay>,
@@ -226,25 +265,21 @@ impl L2Controller {
             self.roles.hands_over = true;
             announcer.set(self.roles.clone());
         }
-        if !self
-            .inputs
-            .as_ref()
-            .is_some_and(|before| before.is_equivalent(&inputs))
-        {
-            let entry_nodes = self.decide(config, &inputs);
+        let changed = self.inputs.as_ref().and_then(|it| it.changed_ips(&inputs));
+        if changed.is_none() {
+            self.allocate(config, &inputs);
             self.routed = routed_prefixes(config, &inputs.assigned);
             if self.routed.is_empty() {
                 self.relay = None;
-            } else {
-                let start = || PmtuRelay::start(config, states);
-                self.relay
-                    .get_or_insert_with(start)
-                    .nodes
-                    .send_replace(entry_nodes);
+            } else if self.relay.is_none() {
+                self.relay = Some(PmtuRelay::start(config, states));
             }
-            self.inputs = Some(inputs);
+        }
+        if changed.as_ref().is_none_or(|it| !it.is_empty()) {
+            self.elect(config, &inputs, Scope(changed.as_ref()));
             self.published = None;
         }
+        self.inputs = Some(inputs);
         faults.extend(self.announce(config));
         faults.extend(self.publish(config).await);
         faults.extend(self.relay.as_ref().and_then(|it| it.fault.clone()));
@@ -256,10 +291,10 @@ impl L2Controller {
         outcome
     }
 
-    /// Allocates the IPs and runs the election. Returns the nodes that can receive each IP.
-    fn decide(&mut self, config: &Config, inputs: &ElectionInputs) -> EntryNodes {
+    /// Allocates the IPs.
+    fn allocate(&mut self, config: &Config, inputs: &ElectionInputs) {
         let Some(balancer) = &inputs.balancer else {
-            return EntryNodes::new();
+            return;
         };
         let (cluster, live) = (&inputs.cluster, &inputs.live);
         let me = &config.node.name;
@@ -284,48 +319,61 @@ impl L2Controller {
         let lacking = lacking.into_iter();
         let lacking =
             lacking.filter_map(|(name, why)| Some((service_ref(&name, find_service(&name)?), why)));
-        let lacking = lacking.collect();
-        // The node announces exactly the addresses that it serves.
+        self.outcome.lacking = lacking.collect();
+        self.outcome.balanced = statuses;
+        let all = inputs.assigned.services.values();
+        let served = all.filter(|it| it.balancing.is_some() && !it.balanced.is_empty());
+        self.outcome.services = served.count();
+    }
+
+    /// Runs the election for the IPs in `scope`.
+    fn elect(&mut self, config: &Config, inputs: &ElectionInputs, scope: Scope<'_>) {
+        let Some(balancer) = &inputs.balancer else {
+            return;
+        };
         let election = Election {
             config: balancer,
-            cluster,
-            live,
-            me,
+            cluster: &inputs.cluster,
+            live: &inputs.live,
+            me: &config.node.name,
             facts: inputs.facts,
             backends: &inputs.backends,
         };
-        let mut share = election.run(&inputs.assigned.services);
-        let services = || {
-            let all = inputs.assigned.services.iter();
-            all.filter(|(_, it)| it.balancing.is_some() && !it.balanced.is_empty())
-        };
-        let is_routed = balancer.route_table.is_some() || config.bgp.is_some();
-        let announces = inputs.joined && (balancer.layer2 || is_routed);
-        let problems = services()
-            .filter(|(_, it)| announces && it.balanced.iter().any(|ip| share.excluded.contains(ip)))
-            .map(|(name, it)| exclusion_problem(name, it))
-            .collect();
-        (self.roles, self.exported) = (share.roles, share.exported);
+        let assigned = &inputs.assigned;
+        let part = scope.0.map(|it| assigned.within(it.iter().copied()));
+        let mut share = election.run(part.as_ref().unwrap_or(&assigned.services));
+        let mut roles = share.roles;
         if !balancer.layer2 || inputs.facts.departure.is_some() {
-            self.roles = AnnouncerRoles::default();
+            roles = AnnouncerRoles::default();
         } else if !inputs.joined {
-            self.roles.elected.clear();
-            self.roles.inherited.clear();
+            roles.elected.clear();
+            roles.inherited.clear();
         }
         share.reasons.retain(|ip, _| {
-            let is_exported = balancer.route_table.is_some() && self.exported.contains(ip);
-            !is_exported && !self.roles.elected.contains(ip)
+            let is_exported = balancer.route_table.is_some() && share.exported.contains(ip);
+            !is_exported && !roles.elected.contains(ip)
         });
-        self.outcome = L2AnnouncerStatus {
-            services: services().count(),
-            unannounced: Arc::new(share.reasons),
-            announced: self.roles.elected.clone(),
-            lacking,
-            problems,
-            faults: Vec::new(),
-            balanced: statuses,
-        };
-        share.entry_nodes
+        scope.update_set(&mut self.outcome.announced, roles.elected.clone());
+        scope.update_set(&mut self.roles.elected, roles.elected);
+        scope.update_set(&mut self.roles.standby, roles.standby);
+        scope.update_set(&mut self.roles.reachable, roles.reachable);
+        scope.update_set(&mut self.roles.next_in_line, roles.next_in_line);
+        scope.update_map(&mut self.roles.inherited, roles.inherited);
+        scope.update_set(&mut self.exported, share.exported);
+        scope.update_set(&mut self.excluded, share.excluded);
+        scope.update_map(Arc::make_mut(&mut self.outcome.unannounced), share.reasons);
+        if let Some(relay) = &self.relay {
+            relay
+                .nodes
+                .send_modify(|it| scope.update_map(it, share.entry_nodes));
+        }
+        let is_routed = balancer.route_table.is_some() || config.bgp.is_some();
+        let announces = inputs.joined && (balancer.layer2 || is_routed);
+        let excluded = assigned.within(self.excluded.iter().copied());
+        self.outcome.problems = (excluded.iter())
+            .filter(|(_, it)| announces && it.balancing.is_some())
+            .map(|(name, it)| exclusion_problem(name, it))
+            .collect();
     }
 
     /// Announces the load-balancer IPs for which this node is elected as the announcing node.
