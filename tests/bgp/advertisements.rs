@@ -85,6 +85,10 @@ fn selectors_and_attributes_apply_to_ibgp_over_ipv6() {
     wait_for("the aggregate", || {
         router.paths(expected[2]).contains("local_pref: 0")
     });
+    // Its last backend takes only its own routes along.
+    bed.remove_manifest("slices.yaml");
+    router.await_next_hops(&["203.0.113.16/28", "2001:db8:7::20/128"], &[]);
+    assert_eq!(sessions(agent)[0].announced, expected);
     label(json!({}));
     router.await_next_hops(&expected, &[]);
 }
