@@ -59,16 +59,14 @@ impl Client {
     }
 }
 
-/// Builds a cluster whose Service has one backend, on the second node. Returns `None` in the attach
+/// Builds a cluster whose Service has one backend, on the second node. Skips the test in the attach
 /// modes without this feature.
-fn cluster() -> Option<Topology<3>> {
-    if TestAttachMode::from_env() != TestAttachMode::FastPath {
-        return None;
-    }
+fn cluster() -> Topology<3> {
+    TestAttachMode::need_default();
     let cluster = Topology::nat(&format!("{SERVICES}{KEY}"));
     let servers = cluster.start_backends(|pod, name| python(pod, &["serve", name]));
     cluster.use_backends(&[&cluster.pods[2]]);
-    Some(cluster.with_servers(servers))
+    cluster.with_servers(servers)
 }
 
 fn pin(cluster: &Topology<3>, map: &str) -> PathBuf {
@@ -115,7 +113,7 @@ fn await_handover(cluster: &Topology<3>, client_port: u16) {
 /// backend keeps its slot, so the slots are not in the order of the addresses.
 #[test]
 fn short_connections_skip_conntrack_and_get_the_kernels_backends() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let [app, near, far] = &cluster.pods;
     cluster.use_backends(&[near, far]);
     for (node, service) in NODE.into_iter().zip(SERVICE) {
@@ -142,7 +140,7 @@ fn short_connections_skip_conntrack_and_get_the_kernels_backends() {
 
 #[test]
 fn lasting_connections_move_to_conntrack_and_keep_their_ports() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     for node in NODE {
         let mut client = Client::new(&cluster.outside, node);
         let ports = TWIN_PORTS.map(|port| {
@@ -162,7 +160,7 @@ fn lasting_connections_move_to_conntrack_and_keep_their_ports() {
 /// A backend that closes first stays in TIME_WAIT, and would reject another client's SYN.
 #[test]
 fn ports_in_time_wait_are_not_reused() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let mut reuses_port = |first: &str, offset: u16| {
         let ports = TWIN_PORTS.map(|port| {
@@ -179,7 +177,7 @@ fn ports_in_time_wait_are_not_reused() {
 
 #[test]
 fn connections_outlive_the_agent_and_the_feature() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let handed_over = client.open("fast", TWIN_PORTS[0]);
     await_handover(&cluster, TWIN_PORTS[0]);
@@ -215,7 +213,7 @@ fn connections_outlive_the_agent_and_the_feature() {
 /// Stops the agent with a young connection, and starts each of `programs` in turn without a flow
 /// table. `None` is this build.
 fn young_connections_survive(programs: &[Option<&str>]) {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let mut port = 3000;
     for program in programs {
@@ -252,7 +250,7 @@ fn young_connections_survive_upgrades_and_a_rollback() {
 /// Without the feature, netfilter sees each segment. It sees the tunnel's packets only under IPsec.
 #[test]
 fn default_node_ports_pass_netfilter_once() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     cluster.agents[0].stop();
     cluster.agents[0].edit_config(KEY, "");
     cluster.agents[0].start();
@@ -285,7 +283,7 @@ fn default_node_ports_pass_netfilter_once() {
 /// The first large reply causes an ICMP error, which only conntrack can translate.
 #[test]
 fn path_mtu_discovery_works() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     let home = cluster.client_behind_small_mtu();
     let mut client = Client::new(&home, NODE[0]);
     let mut port = 2000;
@@ -306,7 +304,7 @@ fn path_mtu_discovery_works() {
 
 #[test]
 fn backend_changes_and_source_ranges_apply() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let [_, near, far] = &cluster.pods;
     let write_service = |extra: &str| {
         let service = format!(
@@ -338,7 +336,7 @@ fn backend_changes_and_source_ranges_apply() {
 /// The kernel drops these SYNs, or would not send their replies through the underlay.
 #[test]
 fn only_external_clients_get_a_connection() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let backend = &cluster.pods[2].namespace;
     backend.run("nft add table ip test");
@@ -363,7 +361,7 @@ fn only_external_clients_get_a_connection() {
 
 #[test]
 fn stray_syns_break_no_connection() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     enlarge_flow_table(&mut cluster);
     let mut client = Client::new(&cluster.outside, NODE[0]);
     client.open("kernel", 2000);
@@ -393,7 +391,7 @@ fn stray_syns_break_no_connection() {
 /// A scan from several addresses fills the whole table, despite the quota for each client.
 #[test]
 fn a_full_table_evicts_no_connection_and_gives_up_handshakes_early() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     enlarge_flow_table(&mut cluster);
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let backend = &cluster.pods[2].namespace;
@@ -424,7 +422,7 @@ fn a_full_table_evicts_no_connection_and_gives_up_handshakes_early() {
 
 #[test]
 fn only_a_plausible_rst_ends_a_connection() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let mut port = 2000;
     wait_for("RSTs before the hand-over", || {

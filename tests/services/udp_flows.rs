@@ -16,21 +16,20 @@ const EXPIRY: Duration = Duration::from_millis(3200);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Returns `None` unless the fast path runs at tc on every interface.
-fn cluster() -> Option<Topology<3>> {
-    (TestAttachMode::from_env() == TestAttachMode::FastPath).then(|| {
-        let keys = format!("{SERVICES}policies = true\n");
-        let cluster = Topology::nat(&keys);
-        for node in &cluster.nodes {
-            node.namespace.run(
-                "nft add table inet test ; \
+/// Skips the test unless the fast path runs at tc on every interface.
+fn cluster() -> Topology<3> {
+    TestAttachMode::need_default();
+    let keys = format!("{SERVICES}policies = true\n");
+    let cluster = Topology::nat(&keys);
+    for node in &cluster.nodes {
+        node.namespace.run(
+            "nft add table inet test ; \
                  add chain inet test forward { type filter hook forward priority -1 ; } ; \
                  add rule inet test forward meta l4proto udp counter",
-            );
-            (node.namespace).run("sysctl -qw net.netfilter.nf_conntrack_udp_timeout=900");
-        }
-        cluster
-    })
+        );
+        (node.namespace).run("sysctl -qw net.netfilter.nf_conntrack_udp_timeout=900");
+    }
+    cluster
 }
 
 /// Returns the packet count of the first counter in the nftables table `test`.
@@ -101,7 +100,7 @@ fn open_on_fast_path(cluster: &Topology<3>, to: (&str, u16), server: &UdpSocket)
 
 #[test]
 fn the_kernel_knows_the_flows_that_the_fast_path_opens() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     let servers = [1, 2].map(|pod| socket(&cluster.pods[pod], 8080));
     open_on_fast_path(&cluster, (SERVICE[0], 80), &servers[0]);
 
@@ -133,7 +132,7 @@ fn the_kernel_knows_the_flows_that_the_fast_path_opens() {
 
 #[test]
 fn natively_routed_flows_open_on_the_fast_path() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     for agent in &mut cluster.agents {
         agent.edit_config("[underlay]", "[underlay]\nrouting = 'auto'");
         agent.stop();
@@ -153,7 +152,7 @@ fn natively_routed_flows_open_on_the_fast_path() {
 
 #[test]
 fn a_first_datagram_gets_its_icmp_error() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     cluster.allow_only_port(8080);
     for backend in &cluster.pods[1..] {
         cluster.use_backends(&[backend]);
@@ -171,7 +170,7 @@ fn a_first_datagram_gets_its_icmp_error() {
 
 #[test]
 fn a_policy_at_either_end_denies_flows_to_a_service() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let [app, near, _] = &cluster.pods;
     let (server, bed) = (socket(near, 8080), &cluster.bed);
     bed.manifest(
@@ -208,7 +207,7 @@ fn a_policy_at_either_end_denies_flows_to_a_service() {
 
 #[test]
 fn a_backend_that_needs_the_kernel_gets_its_share() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let [_, near, far] = &cluster.pods;
     let servers = [near, far].map(|pod| socket(pod, 8080));
     cluster.use_backends(&[near, far]);
@@ -229,7 +228,7 @@ fn a_backend_that_needs_the_kernel_gets_its_share() {
 
 #[test]
 fn a_removed_backend_cannot_reply_as_the_service() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let [old, new] = [1, 2].map(|pod| socket(&cluster.pods[pod], 8080));
     let client = open_on_fast_path(&cluster, (SERVICE[0], 80), &old);
     cluster.use_backends(&[&cluster.pods[2]]);
@@ -245,7 +244,7 @@ fn a_removed_backend_cannot_reply_as_the_service() {
 
 #[test]
 fn one_socket_reaches_a_backend_directly_and_through_its_service() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let near = &cluster.pods[1];
     let server = socket(near, 8080);
     let client = open_on_fast_path(&cluster, (SERVICE[0], 80), &server);
@@ -260,7 +259,7 @@ fn one_socket_reaches_a_backend_directly_and_through_its_service() {
 
 #[test]
 fn a_node_local_cache_takes_over_a_cluster_ip() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let (to, host) = ((SERVICE[0], 80), &cluster.nodes[0].namespace);
     open_on_fast_path(&cluster, to, &socket(&cluster.pods[1], 8080));
     host.run(&format!("ip address add {}/32 dev lo", to.0));
@@ -276,7 +275,7 @@ fn a_node_local_cache_takes_over_a_cluster_ip() {
 
 #[test]
 fn the_kernel_can_evict_the_entries_of_the_fast_path() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = cluster();
     let (to, server) = ((SERVICE[0], 80), socket(&cluster.pods[1], 8080));
     let client = open_on_fast_path(&cluster, to, &server);
     let port = client.local_addr().expect("an address").port();

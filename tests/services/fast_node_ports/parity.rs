@@ -107,7 +107,7 @@ fn converse(
 
 #[test]
 fn the_fast_path_and_the_kernel_deliver_the_same_bytes() {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     let far = &cluster.pods[2];
     let hosts = [&cluster.outside, &far.namespace];
     let families = [(0, far.v4()), (1, far.v6())].map(|(family, backend)| {

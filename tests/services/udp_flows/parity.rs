@@ -81,7 +81,7 @@ fn tuples(cluster: &Topology<3>, client: IpAddr, port: u16) -> Vec<String> {
 
 /// Compares the flows from the first pod to the pod with the index `backend`, under a policy.
 fn compare_flows(backend: usize) {
-    let Some(mut cluster) = cluster() else { return };
+    let mut cluster = cluster();
     let pods = [&cluster.pods[0], &cluster.pods[backend]];
     cluster.use_backends(&pods[1..]);
     cluster.allow_only_port(8080);
