@@ -8,11 +8,12 @@ bench_binaries() {
 
 # Runs cargo's benchmarks or tests of a package on a release build, or in a smoke run on the tests' build.
 cargo_bench() { # bench|test PACKAGE ARGUMENT...
-    if [ -n "${VIADUCT_BENCH_SMOKE:-}" ]; then
-        cargo test --locked --workspace "${@:3}"
-    else
-        VIADUCT_TEST_FULL=1 cargo "$1" --locked --profile release -p "$2" "${@:3}"
-    fi
+    case $1${VIADUCT_BENCH_SMOKE:+-smoke} in
+    bench) VIADUCT_TEST_FULL=1 cargo bench --locked --profile release -p "$2" "${@:3}" ;;
+    test) VIADUCT_TEST_FULL=1 cargo_test --profile release -p "$2" "${@:3}" ;;
+    bench-smoke) cargo test --locked --workspace "${@:3}" ;;
+    test-smoke) cargo_test --workspace "${@:3}" ;;
+    esac
 }
 
 script_bench() { # SCRIPT ARGUMENT...

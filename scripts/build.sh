@@ -99,3 +99,9 @@ build_released() { # COMMIT CARGO_ARGUMENT...
     fi
     env -C "$source" CARGO_TARGET_DIR=target cargo build --locked "${@:2}"
 }
+
+# Builds a release's debug binaries for the upgrade tests. Unoptimised dependencies build faster.
+debug_released() { # COMMIT
+    build_released "$1" -p viaduct -p viaduct-cni -p viaduct-ingress --bins \
+        --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
+}

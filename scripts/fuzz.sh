@@ -4,7 +4,7 @@
 # Runs libFuzzer on the named targets, or on all, two at a time.
 fuzz() { # SECONDS|keep|seed TARGET...
     if [ "$1" = seed ]; then
-        cargo test --locked -p viaduct-fuzz --tests -- --ignored seeds
+        cargo_test -p viaduct-fuzz --tests -- --ignored seeds
         return
     fi
     local targets=("${@:2}") target crate optimised=()

@@ -1,15 +1,21 @@
 # shellcheck shell=bash
 # Runs the test suites. Sourced by ./dev.
 
+# Runs `cargo test`, which alone would pass if no test matched.
+cargo_test() { # CARGO_ARGUMENT... -- TEST_ARGUMENT...
+    local listed
+    listed=$(cargo test --locked "$@" --list) || return
+    [[ $listed == *": test"* ]] || die "no test matches: cargo test $*"
+    cargo test --locked "$@"
+}
+
 mixed() { # [COMMIT]
     local commit=${1:-6af81c4} names
     local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback
         [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation lifecycle")
     [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f|382db6d2]"
     read -ra names <<<"${tests[$commit]}"
-    # Unoptimised dependencies build faster.
-    [ -n "${VIADUCT_RELEASED:-}" ] ||
-        build_released "$commit" --bin viaduct --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
+    [ -n "${VIADUCT_RELEASED:-}" ] || debug_released "$commit"
     VIADUCT_RELEASED=${VIADUCT_RELEASED:-$PWD/target/released-$commit/target/debug/viaduct} tests/runner.py --ignored "${names[@]}"
 }
 
@@ -20,7 +26,7 @@ attack() {
     # scapy is pinned because later versions reject the way encap-attack sniffs for replies.
     target/encap-attack/bin/pip install --quiet encap-attack==1.0.1 scapy==2.6.1
     ENCAP_ATTACK=$PWD/target/encap-attack/bin/encap-attack \
-        cargo test --locked --workspace --test e2e -- --ignored --nocapture antispoof::
+        cargo_test --workspace --test e2e -- --ignored --nocapture antispoof::
 }
 
 # Runs the named suite. Any other arguments go to tests/runner.py.
@@ -38,12 +44,12 @@ run_tests() {
         python3 tests/cluster test-chart || code=1
         python3 tests/cluster test-cluster "${@:2}" || code=1
         # These tests reuse the binaries that were built for the cluster.
-        cargo test --locked --workspace --test api -- --ignored || code=1
+        cargo_test --workspace --test api -- --ignored || code=1
         exit $code
         ;;
-    churn | conformance | kubectl | migration | nodes | policy-suites | upgrade)
+    churn | conformance | helm-upgrade | kubectl | migration | nodes | policy-suites | upgrade)
         setup "${cluster_packages[@]}"
-        [[ " $* " != *" --"@(af-xdp|memif)" "* ]] || tool helm
+        [[ " $* " != *" "@(helm-upgrade|--af-xdp|--memif)" "* ]] || tool helm
         [[ " $* " != *" --memif "* ]] || install dpdk-dev
         exec python3 tests/cluster "test-$1" "${@:2}"
         ;;
@@ -90,7 +96,7 @@ run_tests() {
     dns)
         COREDNS=$(program RUNNING coredns)
         export COREDNS
-        exec cargo test --locked --workspace --test coredns -- --ignored --nocapture
+        cargo_test --workspace --test coredns -- --ignored --nocapture
         ;;
     runtimes)
         install podman containerd runc busybox-static

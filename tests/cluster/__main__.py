@@ -17,6 +17,7 @@ import earlier
 import everywhere
 import flannel
 import helm
+import helm_upgrade
 import joining
 import memif_pod
 import migration
@@ -65,6 +66,11 @@ def arguments():
         metavar="REVISION",
         help="the git revision that the other image, and its deploy/, are of (the same program by another name)",
     )
+    rolled = commands.add_parser("test-helm-upgrade", help="what ./dev test helm-upgrade does")
+    rolled.add_argument(
+        "--from", dest="revision", default=earlier.CHARTS[-1], help="the git revision to install first (%(default)s)"
+    )
+    rolled.add_argument("--all-features", action="store_true", help="turn every feature on")
     many = commands.add_parser("test-churn", help="what ./dev test churn does")
     many.add_argument("--times", type=int, default=10, help="how often a node is filled with pods (%(default)s)")
     parser.set_defaults(install="kustomize", all_features=False, af_xdp=False, memif=False)
@@ -79,7 +85,7 @@ def arguments():
             "--all-features", action="store_true", help="install Viaduct by Helm, with every feature on"
         )
         command.add_argument("--network", choices=NETWORKS, default="viaduct", help="the CNI plugin (%(default)s)")
-    for command in (start, short, whole, moved, joins, whole_view, changed, many, large, served):
+    for command in (start, short, whole, moved, joins, whole_view, changed, rolled, many, large, served):
         command.add_argument("--nodes", type=int, default=2, help="how many nodes it has (%(default)s)")
         command.add_argument(
             "--proxy",
@@ -169,10 +175,8 @@ def test_viaduct(cluster, said, run):
 
 def test_upgrade(cluster, said):
     """Has routers of a new cluster replaced all the time; returns the exit code."""
-    if said.revision is None:
-        return test_viaduct(cluster, said, upgrades.check)
-    with earlier.version(said.revision) as version:
-        return test_viaduct(cluster, said, lambda it: upgrades.check(it, version))
+    version = None if said.revision is None else earlier.version(said.revision)
+    return test_viaduct(cluster, said, lambda it: upgrades.check(it, version))
 
 
 def test_migration(cluster, said):
@@ -274,6 +278,9 @@ def main():
             return test_viaduct(cluster, said, lambda it: check.specs(joining.check(it)))
         case "test-upgrade":
             return test_upgrade(cluster, said)
+        case "test-helm-upgrade":
+            said.install, cluster.release = "helm", earlier.version(said.revision)
+            return test_viaduct(cluster, said, lambda it: check.specs(helm_upgrade.check_steps(it)))
         case "test-migration":
             return test_migration(cluster, said)
         case "bench-scale":

@@ -11,6 +11,7 @@ import tempfile
 import tomllib
 from pathlib import Path
 
+import earlier
 import helm
 import programs
 import viaduct
@@ -136,10 +137,10 @@ def parse(manifest):
     return {(it["kind"], it["metadata"].get("namespace", ""), it["metadata"]["name"]): it for it in objects}
 
 
-def render(*settings, files=()):
+def render(*settings, files=(), chart=CHART):
     """Returns the chart's objects with these `--set` arguments and values files."""
     options = [*(f"--set={it}" for it in settings), *(f"--values={it}" for it in files)]
-    return parse(output(helm.program(), "template", "viaduct", CHART, "-n", "kube-system", *options))
+    return parse(output(helm.program(), "template", "viaduct", chart, "-n", "kube-system", *options))
 
 
 def kustomize(*patches, everything=True):
@@ -445,6 +446,21 @@ def pod_values_are_rendered():
     return wrong
 
 
+def released_values_are_enough():
+    """Renders the chart with each release's defaults in place of its own, as `--reuse-values` does."""
+    everything = f"{EVERYTHING},gossip.existingSecret=own"
+    added = f"{everything},{BGP},afXdp.enabled=true,prometheusRule.enabled=true"
+    wanted = {it: list(render(it).values()) for it in ("", everything, added)}
+    wrong = []
+    with tempfile.TemporaryDirectory() as temporary:
+        chart = shutil.copytree(CHART, Path(temporary, "chart"))
+        for release in earlier.CHARTS:
+            (chart / "values.yaml").write_text(earlier.git("show", f"{release}:deploy/chart/values.yaml"))
+            for setting, objects in wanted.items():
+                wrong += [f"{release}: {it}" for it in differences(objects, [*render(setting, chart=chart).values()])]
+    return wrong
+
+
 def keys_are_random():
     """Checks that two installations share no gossip key, and that a given Secret replaces them."""
     secret = ("Secret", "viaduct", "viaduct-gossip")
@@ -492,6 +508,7 @@ def check():
         "the agent accepts afXdp with the features that need tc": af_xdp_is_accepted(),
         "afXdp requests CPUs and memory": af_xdp_raises_requests(),
         "tolerations, labels and the like reach the pods": pod_values_are_rendered(),
+        "--reuse-values renders the same objects": released_values_are_enough(),
         "gossip keys are random": keys_are_random(),
         "the chart has the version of the crates": versions_agree(),
     }

@@ -32,6 +32,8 @@ class Cluster:
         self.all_features = False
         self.af_xdp = False
         self.memif_namespaces = []
+        # The `viaduct.Version` that Helm installs instead of this checkout.
+        self.release = None
         self.images = None
 
     def up(self, nodes, network, proxy, dns="coredns", gossip=False, settings=()):

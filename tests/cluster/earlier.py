@@ -1,12 +1,12 @@
 """The project as it was at a git revision, built beside what is here."""
 
-import contextlib
 import subprocess
 
 import viaduct
 from machines import Failure
 
-FOLDER = viaduct.ROOT / "target" / "earlier"
+# The releases that have a Helm chart, oldest first.
+CHARTS = ("3883fc4f", "382db6d2")
 
 
 def git(*arguments):
@@ -17,18 +17,11 @@ def git(*arguments):
     return done.stdout.strip()
 
 
-@contextlib.contextmanager
 def version(revision):
-    """Gives it with its programs. Its files go at the end; what was compiled stays for the next time."""
+    """Builds a revision, and returns it. `./dev test mixed` shares the build."""
     commit = git("rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}")
-    files = FOLDER / "files"
-    remove = ("worktree", "remove", "--force", files)
-    if files.exists():  # One that was killed has left them.
-        git(*remove)
-    git("worktree", "add", "--force", "--detach", files, commit)
-    try:
-        earlier = viaduct.Version(files, FOLDER / "target" / viaduct.PROFILE, "earlier")
-        viaduct.prepare(earlier)
-        yield earlier
-    finally:
-        git(*remove)
+    name = revision if commit.startswith(revision) else commit[:8]
+    if subprocess.run([viaduct.ROOT / "dev", "build-commit", name], check=False).returncode != 0:
+        raise Failure(f"{revision} was not built")
+    files = viaduct.ROOT / "target" / f"released-{name}"
+    return viaduct.Version(files, files / "target/debug", "earlier")

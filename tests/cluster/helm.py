@@ -10,6 +10,7 @@ from machines import Failure, wait_for
 from nodes import PLUGINS
 
 UPGRADED_TAG = "upgraded"
+AGENTS = ("-n", "viaduct", "get", "pods", "--selector=app.kubernetes.io/name=viaduct")
 build_image = viaduct.build_image
 
 
@@ -26,9 +27,9 @@ def prepare():
     viaduct.prepare()
 
 
-def run(cluster, verb, *arguments):
+def run(cluster, verb, *arguments, version=viaduct.TODAY):
     """Runs a Helm command on the release, and returns its output."""
-    chart = [cluster.folder / "deploy/chart"] if verb in ("install", "upgrade") else []
+    chart = [cluster.folder / version.name / "chart"] if verb in ("install", "upgrade") else []
     kubeconfig = f"--kubeconfig={cluster.folder / 'keys/admin.conf'}"
     return cluster.control.run(program(), verb, "viaduct", *chart, "-n", "kube-system", kubeconfig, *arguments)
 
@@ -48,6 +49,8 @@ def values(cluster):
     chosen |= {name: {"enabled": True} for name, enabled in switches.items() if enabled}
     if cluster.proxy == "viaduct":
         chosen["loadBalancer"] = {"enabled": True, "pools": viaduct.pools()}
+    if cluster.release:
+        chosen["image"] = {"tag": cluster.release.name}
     if cluster.memif_namespaces:
         chosen["memif"] = {"enabled": True, "namespaces": cluster.memif_namespaces}
     for setting in cluster.settings:
@@ -63,7 +66,8 @@ def values(cluster):
 
 def start(cluster):
     """Installs Viaduct with one `helm install`."""
-    viaduct.provide_image(cluster)
+    version = cluster.release or viaduct.TODAY
+    viaduct.provide_image(cluster, version)
     # The last node has no bpffs, as on kind, and no CNI plugins, not even loopback, as on k3s.
     cluster.nodes[-1].run("umount", "/sys/fs/bpf")
     cluster.nodes[-1].run("rm", "-r", PLUGINS)
@@ -72,7 +76,7 @@ def start(cluster):
     # With the default options, this is the README's command.
     path, chosen = cluster.folder / "values.json", values(cluster)
     path.write_text(json.dumps(chosen, indent=2))
-    run(cluster, "install", *([f"--values={path}"] if chosen else []))
+    run(cluster, "install", *([f"--values={path}"] if chosen else []), version=version)
     viaduct.wait_for_agents(cluster)
     cluster.control.kubectl("-n", "viaduct", "exec", "ds/viaduct", "--", "viaduct", "status")
 
@@ -94,6 +98,15 @@ def gossip_keys(cluster):
     return cluster.control.kubectl("-n", "viaduct", *query)
 
 
+def await_image(cluster, image):
+    """Waits for the agents, and checks that all of them run this image."""
+    viaduct.wait_for_agents(cluster)
+    query = "--output=jsonpath={.items[*].spec['initContainers','containers'][*].image}"
+    images = cluster.control.kubectl(*AGENTS, query)
+    if set(images.split()) != {image}:
+        raise Failure(f"the agents have the images {images}, expected {image}")
+
+
 def upgrade(cluster):
     """Upgrades to another image tag and another configuration, and checks that both take effect."""
     image = viaduct.image(cluster)
@@ -102,12 +115,7 @@ def upgrade(cluster):
         node.run("ctr", "-n", "k8s.io", "images", "tag", image, new)
     keys = gossip_keys(cluster)
     apply(cluster, f"--set=image.tag={UPGRADED_TAG}", "--set=config.status_page.listen=127.0.0.1:7952")
-    images = cluster.control.kubectl(
-        *("-n", "viaduct", "get", "pods", "--selector=app.kubernetes.io/name=viaduct"),
-        "--output=jsonpath={.items[*].spec['initContainers','containers'][*].image}",
-    )
-    if set(images.split()) != {new}:
-        raise Failure(f"after the upgrade, the agents have the images {images}")
+    await_image(cluster, new)
     for node in cluster.nodes:
         node.run("curl", "--silent", "--show-error", "--fail", "--noproxy", "*", "http://127.0.0.1:7952/")
     if gossip_keys(cluster) != keys:

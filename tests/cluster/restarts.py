@@ -27,12 +27,12 @@ spec:
 """
 
 
-def connections(cluster, names, during, after=5):
+def connections(cluster, names, during, after=5, address=None):
     """Holds two hundred connections from the first pod to the second while `during` runs, and for `after` more seconds; returns
-    what went wrong."""
+    what went wrong. `address` is that of a Service in front of the second pod."""
     control = cluster.control
     client, server = names
-    address = control.kubectl("get", "pod", server, "--output=jsonpath={.status.podIP}")
+    address = address or control.kubectl("get", "pod", server, "--output=jsonpath={.status.podIP}")
     ask = f"iperf3 --forceflush -c {address} -P {STREAMS} -b 200k -l 1K -t 3600 --bidir"
     # In the background: the kubelet, by which commands come into pods, may be what is restarted.
     control.kubectl("exec", client, "--", "sh", "-c", f"{ask} </dev/null >/tmp/report 2>&1 &")

@@ -40,15 +40,15 @@ SERVICES = {
 }
 
 
-def prepare(version=TODAY):
-    """Builds a version's programs, unless VIADUCT_BINARIES names a directory that has them."""
-    if PREBUILT and version == TODAY:
+def prepare():
+    """Builds the programs, unless VIADUCT_BINARIES names a directory that has them."""
+    if PREBUILT:
         return
     command = ["cargo", "build", "--locked", "--workspace", "--bins", "--examples"]
-    command.append(f"--target-dir={version.programs.parent}")
-    if version.programs.name == "release":
+    command.append(f"--target-dir={ROOT / 'target'}")
+    if PROFILE == "release":
         command.append("--release")
-    if subprocess.run(command, cwd=version.files, check=False).returncode != 0:
+    if subprocess.run(command, cwd=ROOT, check=False).returncode != 0:
         raise Failure("viaduct was not built")
 
 
