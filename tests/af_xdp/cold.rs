@@ -1,6 +1,9 @@
 //! Tests of cold starts: bursts from an idle pod, whose worker has seen none of its traffic yet.
 
-use crate::common::{self, Pod, Process, TestAgent, Testbed, run_ok, vtep_mac};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crate::common::{self, Pod, SMALL, TestAgent, Testbed, Transport, socket_address, vtep_mac};
 
 /// Asserts that no AF_XDP socket lacked a frame or ring space, and that no worker dropped a packet.
 fn assert_nothing_lost(agent: &TestAgent, what: &str) {
@@ -89,26 +92,28 @@ fn udp_burst_between_idle_pods_loses_nothing() {
     }
 }
 
+/// Returns the sum of a pod's SNMP counters.
+fn snmp(pod: &Pod, names: &str) -> u64 {
+    let output = pod.namespace.run(&format!("nstat -asz {names}"));
+    let counts = output.lines().filter_map(|it| it.split_whitespace().nth(1));
+    counts.filter_map(|it| it.parse::<u64>().ok()).sum()
+}
+
 /// Runs a TCP transfer. Returns its duration in milliseconds, the number of retransmitted segments,
 /// and how many of those retransmissions were spurious.
 fn transfer(from: &Pod, to: &Pod, bytes: usize) -> (f64, u64, u64) {
-    const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/transfer.py");
-    let address = to.v4();
-    let mut receiver = to.namespace.command(common::PYTHON);
-    receiver.args([PROGRAM, "receive", &address]);
-    let mut receiver = Process::start(receiver);
-    assert_eq!(receiver.line().trim(), "ready");
-    let mut sender = from.namespace.command(common::PYTHON);
-    sender.args([PROGRAM, "send", &address, &bytes.to_string()]);
-    let output = run_ok(&mut sender);
-    let (took, again) = output.trim().split_once(' ').expect("two numbers");
-    let (twice, _) = receiver.finish();
-    let number = |text: &str| text.trim().parse().expect("a number");
-    (
-        took.parse().expect("milliseconds"),
-        number(again),
-        number(&twice),
-    )
+    let _server = to.namespace.serve("cold", &[5001]);
+    let address = socket_address(&to.v4(), 5001);
+    let flow = from.namespace.flow(Transport::Tcp, address, 0);
+    let mut flow = flow.expect("a route");
+    common::wait_for("the handshake", || flow.socket.peer_addr().is_ok());
+    let began = Instant::now();
+    (flow.exchange([bytes, SMALL], Duration::from_secs(30))).expect("a reply");
+    let milliseconds = began.elapsed().as_secs_f64() * 1000.0;
+    // Duplicates of the last segments can arrive after the reply.
+    sleep(Duration::from_millis(500));
+    let spurious = snmp(to, "TcpExtTCPDSACKOldSent TcpExtTCPDSACKOfoSent");
+    (milliseconds, snmp(from, "TcpRetransSegs"), spurious)
 }
 
 /// Measures TCP transfers between pods that have had no traffic yet, and prints the results as one

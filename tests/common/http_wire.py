@@ -3,13 +3,26 @@
 http_wire.py serve ADDRESS: a backend on port 9000. The path selects a canned response. Any other
 path returns the request's header and decoded body. `/last` returns the latest such request.
 
-http_wire.py send TEXT: sends TEXT to the ingress, and prints all data until the connection closes."""
+http_wire.py send TEXT: sends TEXT to the ingress, and prints all data until the connection closes.
 
+http_wire.py each SOURCE: sends each line of stdin, a JSON string, from SOURCE to port 7080 on a new
+connection. Prints the data as a JSON string, up to the close or a pause after a complete response.
+
+http_wire.py steady HOST CLIENTS: keep-alive clients send requests to port 7080 until stdin has a
+line. Prints the count of each status and error as JSON."""
+
+import collections
+import contextlib
+import http.client
+import json
+import re
 import socket
 import socketserver
 import sys
+import threading
 import time
 
+INGRESS = ("127.0.0.1", 7080)
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n"
 SWITCH = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: %s\r\n\r\n"
@@ -65,11 +78,62 @@ class Backend(socketserver.StreamRequestHandler):
         return body
 
 
-if sys.argv[1] == "serve":
-    server = socketserver.ThreadingTCPServer((sys.argv[2], 9000), Backend)
+def serve(address: str) -> None:
+    server = socketserver.ThreadingTCPServer((address, 9000), Backend)
     server.daemon_threads = True
     print("ready", flush=True)
     server.serve_forever()
-with socket.create_connection(("127.0.0.1", 80), 30) as connection:
-    connection.sendall(sys.argv[2].encode())
-    sys.stdout.buffer.write(connection.makefile("rb").read())
+
+
+def send(text: str) -> None:
+    with socket.create_connection(("127.0.0.1", 80), 30) as connection:
+        connection.sendall(text.encode())
+        sys.stdout.buffer.write(connection.makefile("rb").read())
+
+
+def is_complete(response: bytes) -> bool:
+    """Returns whether the header and the body have arrived. After a 101, the first byte counts."""
+    head, end, body = response.partition(b"\r\n\r\n")
+    length = re.search(rb"(?im)^content-length: *(\d+)", head)
+    return bool(end) and len(body) >= int(length[1] if length else head.startswith(b"HTTP/1.1 101 "))
+
+
+def each(source: str) -> None:
+    print("ready", flush=True)
+    for line in sys.stdin:
+        response = b""
+        with socket.create_connection(INGRESS, 10, (source, 0)) as connection, contextlib.suppress(OSError):
+            connection.sendall(json.loads(line).encode("latin-1"))
+            while data := connection.recv(1 << 16):
+                response += data
+                connection.settimeout(0.5 if is_complete(response) else 10)
+        print(json.dumps(response.decode("latin-1")), flush=True)
+
+
+def steady(host: str, clients: str) -> None:
+    stop, outcomes = threading.Event(), []
+
+    def run() -> None:
+        connection = http.client.HTTPConnection(*INGRESS, timeout=20)
+        while not stop.is_set():
+            try:
+                connection.request("GET", "/", headers={"host": host})
+                response = connection.getresponse()
+                response.read()
+                outcomes.append(str(response.status))
+            except (OSError, http.client.HTTPException) as error:
+                outcomes.append(repr(error))
+                connection.close()
+
+    threads = [threading.Thread(target=run) for _ in range(int(clients))]
+    for thread in threads:
+        thread.start()
+    print("ready", flush=True)
+    sys.stdin.readline()
+    stop.set()
+    for thread in threads:
+        thread.join()
+    print(json.dumps(collections.Counter(outcomes)))
+
+
+{"serve": serve, "send": send, "each": each, "steady": steady}[sys.argv[1]](*sys.argv[2:])

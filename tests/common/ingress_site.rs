@@ -97,10 +97,8 @@ impl IngressSite {
     /// Sends raw messages from the address `from` to [`HTTP`], and returns the responses. Each
     /// character in these strings stands for one byte on the wire.
     pub fn raw(&self, from: &str, messages: &[&str]) -> Vec<String> {
-        let mut command = self.namespace.command(PYTHON);
-        command.arg(script("raw.py"));
-        command.args(["127.0.0.1", "7080", from]);
-        let mut client = Process::start_with_input(command);
+        let words = format!("each {from}");
+        let mut client = self.namespace.start_script("http_wire.py", &words);
         let exchange = |message| {
             client.write(&format!("{}\n", json!(message)));
             serde_json::from_str(&client.line()).expect("a string")

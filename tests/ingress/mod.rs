@@ -26,7 +26,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use viaduct_api::ingress::{IngressRoutes, RequestOutcome, UrlExplanation};
 
-use crate::common::{HTTP, IngressSite, PYTHON, Process, decode, run_ok, script, wait_for};
+use crate::common::{HTTP, IngressSite, PYTHON, Process, decode, run_ok, wait_for};
 
 const CLASS: &str = "apiVersion: networking.k8s.io/v1\nkind: IngressClass\nmetadata: {name: ours}\nspec: {controller: viaduct/ingress}\n";
 
@@ -382,12 +382,7 @@ fn no_request_is_lost_when_endpoints_change() {
     let rules = ingress("shop", &[("shop.example", "/", "web")], "");
     let all = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
     let mut site = site(&all, &(service("web", &all) + &rules), "");
-    let mut command = site.namespace.command(PYTHON);
-    command
-        .arg(script("steady.py"))
-        .args([HTTP, "shop.example", "8"]);
-    let mut clients = Process::start_with_input(command);
-    assert_eq!(clients.line(), "asking");
+    let mut clients = (site.namespace).start_script("http_wire.py", "steady shop.example 8");
     let responses = |site: &IngressSite| {
         let metrics = site.metrics();
         let name = "viaduct_ingress_requests_total{ingress=\"shop/shop\",code=\"200\"} ";
