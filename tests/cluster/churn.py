@@ -1,5 +1,6 @@
 """./dev test churn: a Deployment fills a node with pods, again and again, while other pods talk."""
 
+import re
 import time
 
 import images
@@ -24,13 +25,15 @@ spec:
 """
 # What a node's network consists of, without counters.
 NETWORK = ["ip -brief link", "ip route", "ip -6 route", "nft -s list table inet viaduct"]
+# The conntrack quota fills its sets with a random sample of all connections, the kubelet's too.
+SAMPLES = re.compile(r"(set quota_\w+ \{[^{}]*flags dynamic[^{}]*?)\s*elements = \{[^}]*\}")
 # Files that the router has open for a moment, and links of pods that stay.
 SPARE = 4
 
 
 def network(node):
     """All that a node has for its pods, and how many files its router has open."""
-    lines = [line for words in NETWORK for line in node.run(*words.split()).splitlines()]
+    lines = [line for words in NETWORK for line in SAMPLES.sub(r"\1", node.run(*words.split())).splitlines()]
     files = node.run("sh", "-c", f"ls /proc/{node.router()}/fd | wc -l")
     return sorted(lines), int(files)
 
