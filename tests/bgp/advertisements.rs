@@ -174,6 +174,11 @@ fn a_local_backend_attracts_traffic_only_once_it_is_programmed() {
 
     let lock = lock_table(&agent.namespace);
     bed.manifest("slices.yaml", &slices(1));
+    let backend = format!("{}:80", cluster.pods[1].v4());
+    wait_for("the new backend", || {
+        let frontends = agent.services().frontends;
+        frontends.iter().any(|it| it.backends.contains(&backend))
+    });
     bed.remove_manifest("marker.yaml");
     router.await_next_hops(&["203.0.113.8"], &[]);
     assert!(is_last_resort());
