@@ -303,7 +303,7 @@ fn a_pod_is_blocked_while_its_limit_cannot_be_applied() {
 }
 
 #[test]
-fn without_the_fallback_host_traffic_is_limited_or_reported() {
+fn without_the_fallback_host_traffic_is_shaped_or_policed() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let (slow, host) = (bed.pod(&node, "slow", 2), &node.namespace);
@@ -325,11 +325,19 @@ fn without_the_fallback_host_traffic_is_limited_or_reported() {
 
     host.run("tc qdisc replace dev veth-slow root handle 1: pfifo");
     wait_for("the problem", || {
-        agent.problems_text().contains("pod veth-slow is unlimited")
+        agent.problems_text().contains("pod veth-slow is policed")
     });
     host.await_ping(&slow.v4());
-    assert_capped(&slow.namespace, host, "192.0.2.1");
+    assert_both_capped();
     agent.kill();
+    // Without the IFB device's qdisc, only the policer limits the pod's own packets.
+    let ifb = host.run("ip -brief link show type ifb");
+    let ifb = ifb.split_whitespace().find(|it| it.starts_with("viaductb"));
+    host.run(&format!(
+        "tc qdisc delete dev {} root",
+        ifb.expect("a device")
+    ));
+    assert_both_capped();
     host.run("tc qdisc delete dev veth-slow root");
     agent.start();
     agent.stop();

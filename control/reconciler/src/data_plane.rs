@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use viaduct_config::Endpoint;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
-use viaduct_ir::PolicyTables;
+use viaduct_ir::{Policer, PolicyTables};
 use viaduct_netlink::LinkInfo;
 use viaduct_services::ruleset::ServiceRuleset;
 
@@ -203,6 +203,15 @@ pub trait DataPlane: Send {
         _selected: &BTreeSet<u32>,
     ) -> Result<(), DataPlaneError> {
         Ok(())
+    }
+
+    /// Replaces the policers, and returns the number of packets that each has dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the update could not be applied in full.
+    fn set_policers(&mut self, _policers: &[Policer]) -> Result<Vec<u64>, DataPlaneError> {
+        Ok(Vec::new())
     }
 
     /// Replaces the underlay addresses of all nodes, including this one. Pods are not allowed to

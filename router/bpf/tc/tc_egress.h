@@ -10,6 +10,7 @@
 #include "../policy/interlock.h"
 #include "../base/marks.h"
 #include "../services/nat_offload.h"
+#include "policer.h"
 #include "tc_skb.h"
 
 // Counts packets from the host itself and from external clients, which no other program counts.
@@ -123,6 +124,8 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 	bool is_request = (is_from_pod || skb->mark == dnat_mark) && skb->ingress_ifindex;
 	int ret = handle_egress(skb, counts_flows);
 
+	if (ret == TC_ACT_UNSPEC && exceeds_rate(skb, false))
+		return TC_ACT_SHOT;
 	if (ret == TC_ACT_UNSPEC && enters_by_kernel(skb))
 		count_passed(skb);
 	return ret == TC_ACT_UNSPEC && is_request ? encapsulate_for_kernel(skb, is_from_pod) : ret;

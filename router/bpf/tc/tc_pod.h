@@ -9,6 +9,7 @@
 #include "../policy/interlock.h"
 #include "../base/marks.h"
 #include "../services/nat_offload.h"
+#include "policer.h"
 #include "tc_skb.h"
 #include "../workers/upcall.h"
 
@@ -159,7 +160,7 @@ static __always_inline int pass_to_kernel(struct __sk_buff *skb)
 SEC("classifier")
 int viaduct_tc_passed(struct __sk_buff *skb)
 {
-	return pass_to_kernel(skb);
+	return exceeds_rate(skb, true) ? TC_ACT_SHOT : pass_to_kernel(skb);
 }
 
 // Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.

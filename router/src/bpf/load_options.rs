@@ -42,6 +42,8 @@ pub(crate) struct BpfFeatures {
     pub(crate) node_ports: bool,
     /// Lets the kernel forward no pod's packets without Viaduct's nftables table.
     pub(crate) locks_all_pods: bool,
+    /// Lets the programs enforce bandwidth limits.
+    pub(crate) policers: bool,
     /// Keeps the maps that the programs for memif share.
     pub(crate) memif: bool,
     /// The size of the flow table, unless it is [`MIN_DEFAULT_FLOWS`].
@@ -115,6 +117,7 @@ impl BpfLoadOptions {
                 &u32::from(self.features.locks_all_pods),
                 true,
             )
+            .override_global("has_policers", &u32::from(self.features.policers), true)
             .override_global("backend_hash_seed", &BACKEND_HASH_SEED, true)
             .override_global("first_snat_port", &u32::from(ports.start), true)
             .override_global("snat_port_count", &u32::from(ports.end - ports.start), true)

@@ -20,6 +20,7 @@ use super::format_error_chain;
 use super::gauges::MapGauge;
 use super::keys::{DeviceEntry, PodKey, PrefixKey, SourceKey, UpcallEntry, VtepKey};
 use super::mirror::{MapMirror, MapOps};
+use super::policer::{PolicerKey, PolicerRate, PolicerState};
 use crate::error::RouterError;
 use crate::sys::check;
 
@@ -381,6 +382,8 @@ pub(super) struct SteeringMaps {
     pub(super) overlays: MirroredHash<u32, u32>,
     /// The ifindexes of the interfaces of pods that a network policy isolates.
     pub(super) interlocked: MirroredHash<u32, u32>,
+    pub(super) policers: MirroredHash<PolicerKey, PolicerRate>,
+    pub(super) policer_states: BpfMap<PolicerKey, PolicerState>,
 }
 
 impl SteeringMaps {
@@ -400,10 +403,12 @@ impl SteeringMaps {
             upcall_slots: MirroredHash::from_ebpf(ebpf, "upcall_slots")?,
             overlays: MirroredHash::from_ebpf(ebpf, "overlays")?,
             interlocked: MirroredHash::from_ebpf(ebpf, "interlocked")?,
+            policers: MirroredHash::from_ebpf(ebpf, "policers")?,
+            policer_states: BpfMap::from_ebpf(ebpf, "policer_states")?,
         })
     }
 
-    fn all(&self) -> [&dyn RepairMap; 14] {
+    fn all(&self) -> [&dyn RepairMap; 15] {
         [
             &self.sockets,
             &self.devices,
@@ -419,13 +424,14 @@ impl SteeringMaps {
             &self.upcall_slots,
             &self.overlays,
             &self.interlocked,
+            &self.policers,
         ]
     }
 
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Returns the number of entries reverted.
     pub(super) fn repair(&mut self) -> usize {
-        let all: [&mut dyn RepairMap; 14] = [
+        let all: [&mut dyn RepairMap; 15] = [
             &mut self.sockets,
             &mut self.devices,
             &mut self.sources,
@@ -440,6 +446,7 @@ impl SteeringMaps {
             &mut self.upcall_slots,
             &mut self.overlays,
             &mut self.interlocked,
+            &mut self.policers,
         ];
         all.into_iter().map(RepairMap::repair).sum()
     }

@@ -31,6 +31,7 @@ mod native;
 mod nodeport;
 mod object;
 mod outcomes;
+mod policer;
 mod policy;
 mod ruleset_epoch;
 mod small_maps;

@@ -93,6 +93,7 @@ impl Router {
                 native_routing: options.native_routing,
                 node_ports: options.fast_node_ports,
                 locks_all_pods: options.locks_all_pods,
+                policers: options.lacks_fallback,
                 memif: options.memif_budget.is_some(),
                 max_flows: Some(options.max_flows),
             },

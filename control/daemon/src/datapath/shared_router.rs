@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
-use viaduct_ir::PolicyTables;
+use viaduct_ir::{Policer, PolicyTables};
 use viaduct_netlink::LinkInfo;
 use viaduct_reconciler::{
     DataPlane, DataPlaneError, MemifPod, PodAttachParams, TrackedFlows, UnderlayAddresses,
@@ -292,6 +292,10 @@ impl DataPlane for RouterDataPlane {
         selected: &BTreeSet<u32>,
     ) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_interlocked(interfaces, selected))
+    }
+
+    fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<u64>, DataPlaneError> {
+        self.write(|it| it.programs.set_policers(policers))
     }
 
     fn set_own_xdp(&mut self, id: PortId, has: bool) -> Result<(), DataPlaneError> {

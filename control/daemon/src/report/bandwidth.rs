@@ -13,7 +13,7 @@ pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodePro
     let state = if view.agent.slow_path.is_some() {
         "blocked"
     } else {
-        "unlimited in its traffic with hosts"
+        "policed instead of shaped in its traffic with hosts"
     };
     for port in &view.agent.ports {
         let Some(error) = view.agent.shaping.failed.get(&port.name) else {

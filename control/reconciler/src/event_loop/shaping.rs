@@ -23,6 +23,9 @@ impl<D: DataPlane> Agent<D> {
         {
             warn!(%error, "cannot enforce a bandwidth limit; will retry");
         }
+        if let Err(error) = self.shaping.police(&mut self.reconciler.data_plane) {
+            warn!(%error, "cannot enforce a bandwidth limit; will retry");
+        }
     }
 
     /// Reads the counters of the workers and the qdiscs. Call this once per second.

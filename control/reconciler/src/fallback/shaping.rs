@@ -5,16 +5,18 @@
 //!
 //! Without the kernel fallback, the workers forward and limit the traffic between pods. The qdiscs
 //! see all other traffic, and get the rate that the workers have left over in the last second. A pod
-//! whose qdiscs cannot be added is then only reported, because such nodes need not have the modules.
+//! whose qdiscs cannot be added then gets eBPF policers, because such nodes need not have nftables.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tracing::warn;
 use viaduct_config::RateConfig;
+use viaduct_ir::Policer;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, TokenBucket};
 
 use super::inputs::with_own_interfaces;
+use crate::data_plane::{DataPlane, DataPlaneError};
 use crate::interval::periodic;
 use crate::options::{AgentOptions, PortOptions};
 use crate::status::{ShapingDrops, ShapingStatus};
@@ -46,6 +48,8 @@ pub(crate) struct Shaping {
     applied: BTreeMap<u32, PodLimits>,
     /// The interfaces in `applied` whose limits could not be applied, each with the problem.
     failed: BTreeMap<u32, String>,
+    /// The drops of their policers, by ifindex and [`Policer::is_from_pod`].
+    policed: BTreeMap<(u32, bool), u64>,
     checked: Option<Instant>,
     /// The workers' traffic, by pod name.
     workers: BTreeMap<String, WorkerTraffic>,
@@ -170,6 +174,24 @@ impl Shaping {
         failed.map(|it| &*it.link.name).collect()
     }
 
+    /// Gives policers to the pods whose qdiscs could not be added, and reads their drop counters.
+    pub(crate) fn police(&mut self, data_plane: &mut impl DataPlane) -> Result<(), DataPlaneError> {
+        let mut policers = Vec::new();
+        for pod in self.failed.keys().filter_map(|it| self.applied.get(it)) {
+            for (is_from_pod, bucket) in [(false, pod.to_pod), (true, pod.from_pod)] {
+                policers.extend(bucket.map(|it| Policer {
+                    ifindex: pod.link.index,
+                    is_from_pod,
+                    bytes_per_second: it.rate,
+                    burst_bytes: it.burst,
+                }));
+            }
+        }
+        let keys = policers.iter().map(|it| (it.ifindex, it.is_from_pod));
+        self.policed = keys.zip(data_plane.set_policers(&policers)?).collect();
+        Ok(())
+    }
+
     /// Reads the qdiscs' drop counters, and lists the pods that lack a qdisc.
     pub(crate) async fn status(&self, kernel: &Kernel) -> Result<ShapingStatus, KernelError> {
         if self.applied.is_empty() {
@@ -177,9 +199,10 @@ impl Shaping {
         }
         let shaped = kernel.shaped_interfaces().await?;
         let count = |link: &LinkInfo| shaped.get(&link.index).copied().map_or(0, u64::from);
+        let policed = |key: (u32, bool)| self.policed.get(&key).copied().unwrap_or(0);
         let drops = |it: &PodLimits| ShapingDrops {
-            to_pod: count(&it.link),
-            from_pod: it.ifb.as_ref().map_or(0, count),
+            to_pod: count(&it.link) + policed((it.link.index, false)),
+            from_pod: it.ifb.as_ref().map_or(0, count) + policed((it.link.index, true)),
         };
         let error =
             |it: &PodLimits| Some((it.pod.clone(), self.failed.get(&it.link.index)?.clone()));

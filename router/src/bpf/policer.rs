@@ -1,0 +1,49 @@
+//! Writes the maps of the policers that stand in for missing qdiscs (`router/bpf/tc/policer.h`).
+
+use std::collections::BTreeMap;
+
+use viaduct_ir::Policer;
+
+use super::BpfDatapath;
+use super::mirror::MapOps;
+use crate::error::RouterError;
+
+/// `struct policer_key`: an ifindex, and 1 for the packets from the pod.
+pub(super) type PolicerKey = [u32; 2];
+/// `struct policer`: the bytes per second and per burst.
+pub(super) type PolicerRate = [u64; 2];
+/// `struct policer_state`: a time, and the number of drops.
+pub(super) type PolicerState = [u64; 2];
+
+impl BpfDatapath {
+    /// Replaces the policers, and returns the number of packets that each has dropped.
+    ///
+    /// # Errors
+    /// Fails if a map cannot be updated.
+    pub fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<u64>, RouterError> {
+        let doing = "cannot update the pods' policers";
+        let failed = |error: std::io::Error| RouterError::new(doing, error.to_string());
+        let states = &mut self.maps.policer_states;
+        let (mut rates, mut drops) = (BTreeMap::new(), Vec::new());
+        for policer in policers {
+            let key = [policer.ifindex, policer.is_from_pod.into()];
+            let state = states.get(&key).map_err(failed)?;
+            if state.is_none() {
+                states.write(&key, &[0; 2]).map_err(failed)?;
+            }
+            drops.push(state.map_or(0, |[_, drops]| drops));
+            rates.insert(
+                key,
+                [policer.bytes_per_second.max(1), policer.burst_bytes.into()],
+            );
+        }
+        let mut next = states.next_key(None).map_err(failed)?;
+        while let Some(key) = next {
+            next = states.next_key(Some(&key)).map_err(failed)?;
+            if !rates.contains_key(&key) {
+                states.delete(&key).map_err(failed)?;
+            }
+        }
+        self.maps.policers.replace(rates, doing).map(|()| drops)
+    }
+}
