@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::common::nat_cluster::SERVICES;
-use crate::common::{Namespace, Topology, run_ok};
+use crate::common::{Namespace, Topology, run_ok, wait_for};
 
 const OUTSIDE: &str = "192.0.2.50";
 /// The port of the control connections, and the only one that the policy allows.
@@ -34,8 +34,9 @@ fn socket(at: &Namespace, port: u16) -> UdpSocket {
     socket
 }
 
-/// Reads a file by TFTP, whose server replies from a new port (RFC 1350).
-fn assert_tftp(client: &Namespace, server: &Namespace, address: &str) {
+/// Reads a file by TFTP, whose server replies from a new port (RFC 1350). Returns the server's
+/// socket, which is connected, and the client's.
+fn assert_tftp(client: &Namespace, server: &Namespace, address: &str) -> [UdpSocket; 2] {
     let (client, control, data) = (socket(client, 0), socket(server, PORT), socket(server, 0));
     (client.send_to(b"\0\x01file\0octet\0", (address, PORT))).expect("a datagram");
     let (_, source) = control.recv_from(&mut [0]).expect("the request");
@@ -45,6 +46,8 @@ fn assert_tftp(client: &Namespace, server: &Namespace, address: &str) {
         client.send_to(&[0, 4, 0, block], from).expect("a datagram");
         data.recv(&mut [0]).expect(address);
     }
+    data.connect(source).expect("a route");
+    [data, client]
 }
 
 /// Opens the data connection of active FTP, from the server to the client (RFC 2428).
@@ -74,6 +77,42 @@ fn assert_active_ftp(client: &Namespace, address: &str, server: &Namespace) {
     file.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     assert_eq!(file.read_to_end(&mut Vec::new()).ok(), Some(4));
     assert!(connect(DENIAL_TIMEOUT).is_err(), "expected only once");
+}
+
+#[test]
+fn a_policy_that_denies_the_control_connection_ends_its_expected_flows() {
+    let cluster = Topology::nat(&format!("{SERVICES}policies = true\n"));
+    cluster.allow_only_port(PORT);
+    let (app, node, outside) = (
+        &cluster.pods[0],
+        &cluster.nodes[0].namespace,
+        &cluster.outside,
+    );
+    run_ok(node.command("nft").arg(HELPERS));
+    outside.run("ip route replace 10.244.1.0/24 via 192.0.2.1");
+    let kept = [
+        assert_tftp(&app.namespace, outside, OUTSIDE),
+        assert_tftp(node, &app.namespace, &app.v4()),
+    ];
+    let [server, client] = assert_tftp(outside, &app.namespace, &app.v4());
+    let egress_only = format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
+         spec: {{podSelector: {{}}, egress: [{{ports: [{{protocol: UDP, port: {PORT}}}]}}]}}\n"
+    );
+    cluster.bed.manifest("policy.yaml", &egress_only);
+    client
+        .set_read_timeout(Some(DENIAL_TIMEOUT))
+        .expect("a timeout");
+    wait_for("the end of the flow", || {
+        server
+            .send(&[0])
+            .and_then(|_| client.recv(&mut [0]))
+            .is_err()
+    });
+    for [server, client] in kept {
+        server.send(&[0]).expect("a datagram");
+        client.recv(&mut [0]).expect("an allowed flow");
+    }
 }
 
 #[test]

@@ -128,6 +128,13 @@ fn connects(pod: &Pod) -> bool {
     probe_addresses(&pod.namespace, NODE, 8080).is_some()
 }
 
+#[track_caller]
+fn assert_room_for(pod: &Pod, node: &Namespace) {
+    let percent = sysctl(node, "count") * 100 / sysctl(node, "max");
+    assert!(percent < 99, "the table is {percent} % full");
+    assert!((0..50).all(|_| connects(pod)));
+}
+
 fn has_quota_drops(cluster: &Topology<3>) -> bool {
     let drops = cluster.agents[0].drops().drops;
     drops.iter().any(|it| it.reason == "conntrack-quota")
@@ -232,6 +239,38 @@ fn full_table_of_closed_connections_yields_only_the_heaviest_pods() {
         assert_eq!(kept.lines().count(), load.ports(percent).len(), "{state}");
     }
     assert!(connects(app) && connects(near) && !has_quota_drops(&cluster));
+}
+
+#[test]
+fn full_table_of_closed_connections_denies_only_their_pod_without_the_agent() {
+    let mut cluster = Topology::web_service("");
+    let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
+    let (load, _server) = (Load::new(node), address_echo_server(node));
+    wait_for("the pods' network", || connects(app) && connects(near));
+    load.send_tcp(app, node, 0..40, &CONNECTION);
+    cluster.agents[0].kill();
+    // A reused port replaces its entry, so it must not count twice.
+    load.send_tcp(app, node, 0..75, &CONNECTION);
+    assert!(sysctl(node, "count") > load.table_size * 74 / 100);
+    load.send_tcp(app, node, 75..105, &CONNECTION);
+    assert_room_for(near, node);
+}
+
+#[test]
+fn full_table_of_assured_and_unanswered_flows_denies_only_their_pod() {
+    let cluster = Topology::web_service("");
+    let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
+    let (load, _server) = (Load::new(node), address_echo_server(node));
+    wait_for("the pods' network", || connects(app) && connects(near));
+    load.pin(app, 0..86);
+    wait_for("the end of the agent's lease", || {
+        !node
+            .run("nft list set inet viaduct quota_lease")
+            .contains("expires")
+    });
+    load.send(app, 86..110, false);
+    assert_room_for(near, node);
+    wait_for("the drops", || has_quota_drops(&cluster));
 }
 
 #[test]

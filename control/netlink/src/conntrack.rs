@@ -81,20 +81,25 @@ pub async fn delete_flowtable_entries(selected: impl Fn(IpAddr) -> bool) -> io::
     tcp.and(delete_matching(Protocol::Udp, [Status::Offload; 2], stale).await)
 }
 
+/// Returns the attributes that limit a dump to the entries whose status bits in `mask` equal `status`.
+pub(crate) fn status_filter([status, mask]: [Status; 2]) -> Vec<ConntrackAttribute> {
+    if mask.is_empty() {
+        return Vec::new();
+    }
+    let mask = DefaultNla::new(STATUS_MASK, mask.bits().to_be_bytes().into());
+    vec![
+        ConntrackAttribute::CtaStatus(status),
+        ConntrackAttribute::Other(mask),
+    ]
+}
+
 /// Deletes the `stale` entries whose status bits in `mask` equal `status`.
 async fn delete_matching(
     protocol: Protocol,
     [status, mask]: [Status; 2],
     stale: impl Fn(ConntrackFlow) -> bool,
 ) -> io::Result<()> {
-    let mut filter = Vec::new();
-    if !mask.is_empty() {
-        let mask = DefaultNla::new(STATUS_MASK, mask.bits().to_be_bytes().into());
-        filter = vec![
-            ConntrackAttribute::CtaStatus(status),
-            ConntrackAttribute::Other(mask),
-        ];
-    }
+    let filter = status_filter([status, mask]);
     // Kernels before 5.15 ignore the filter.
     let has_status = |message: &&ConntrackMessage| {
         let matches =
@@ -224,7 +229,11 @@ pub(crate) fn tuples(message: &ConntrackMessage) -> Option<(&Vec<Tuple>, &Vec<Tu
 
 /// Builds a flow from a conntrack entry's tuples. Returns `None` if the entry's protocol is not
 /// `protocol`, or if the original tuple has a direction-specific conntrack zone.
-fn flow(protocol: Protocol, original: &[Tuple], reply: &[Tuple]) -> Option<ConntrackFlow> {
+pub(crate) fn flow(
+    protocol: Protocol,
+    original: &[Tuple],
+    reply: &[Tuple],
+) -> Option<ConntrackFlow> {
     let is_it = |part: &ProtoTuple| match (part, protocol) {
         (ProtoTuple::Protocol(it), Protocol::Tcp) => matches!(it, Number::Tcp),
         (ProtoTuple::Protocol(it), Protocol::Udp) => matches!(it, Number::Udp),

@@ -1,6 +1,7 @@
-//! Reads and deletes the set elements that only the kernel knows, such as those that rules add.
+//! Reads and changes the set elements that only the kernel knows, such as those that rules add.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use nix::errno::Errno;
 
@@ -8,7 +9,7 @@ use crate::error::NftError;
 use crate::model::TABLE;
 use crate::netlink::Batch;
 use crate::netlink::message::{INET, MessageType, TABLE_NAME};
-use crate::netlink::sets::{ELEMENT_KEY, ELEMENT_LIST, ELEMENTS_SET};
+use crate::netlink::sets::{ELEMENT_KEY, ELEMENT_LIST, ELEMENTS_SET, WireElement};
 use crate::netlink::socket::NftSocket;
 use crate::query::blocking;
 
@@ -37,6 +38,25 @@ impl KernelSets {
             )
         });
         Ok(found.await??.into_iter().collect())
+    }
+
+    /// Adds `key` to a dynamic set, or restarts its timeout.
+    ///
+    /// # Errors
+    ///
+    /// If the kernel refuses.
+    pub async fn renew(&self, set: &str, key: Vec<u8>, timeout: Duration) -> Result<(), NftError> {
+        let set = set.to_owned();
+        let renewed = blocking(self.0.clone()?, move |socket| {
+            let element = [WireElement::expiring(&key, None, Some(timeout), timeout)];
+            // Older kernels keep an existing element's timeout, and deleting a missing one fails.
+            let mut batch = Batch::new(TABLE, &[])?;
+            batch.restore_elements(&set, &element);
+            batch.delete_keys(&set, std::slice::from_ref(&key));
+            batch.restore_elements(&set, &element);
+            socket.commit(batch)
+        });
+        renewed.await?
     }
 
     /// Deletes the elements of a dynamic set for whose keys `is_stale` returns true.

@@ -126,6 +126,9 @@ pub enum Field {
     CtSport(Direction),
     /// `ct DIRECTION proto-dst`: the destination port of a conntrack tuple.
     CtDport(Direction),
+    /// A hash of [`Field::original_tuple`]. Like [`Field::AddressHash`], it cannot declare a set's
+    /// key.
+    CtTupleHash(Family),
     /// `fib saddr type`: the route type of the source IP.
     SaddrType,
     /// `fib daddr type`: the route type of the destination IP.
@@ -159,6 +162,17 @@ impl Field {
     /// Declares the part of a set's key that [`Field::Random`], [`Field::Constant`] or
     /// [`Field::AddressHash`] looks up.
     pub const INDEX: Self = Self::Random(2);
+
+    /// Returns the addresses and ports of conntrack's original tuple.
+    pub const fn original_tuple(family: Family) -> [Self; 4] {
+        use Direction::Original;
+        [
+            Self::CtSaddr(Original, family),
+            Self::CtDaddr(Original, family),
+            Self::CtSport(Original),
+            Self::CtDport(Original),
+        ]
+    }
 
     /// Returns `FIELD & mask`.
     pub fn masked(self, mask: impl Into<Value>) -> Expr {
@@ -202,6 +216,7 @@ impl Field {
             Self::SaddrType | Self::DaddrType => DataType::RouteType,
             Self::Random(_)
             | Self::Constant(_)
+            | Self::CtTupleHash(_)
             | Self::AddressHash { .. }
             | Self::SequenceHash { .. } => DataType::Index,
         }

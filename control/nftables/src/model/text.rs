@@ -112,6 +112,10 @@ impl Display for Field {
                     "jhash {ip} saddr . {ip} daddr mod {modulus} seed {seed:#x}"
                 );
             }
+            Self::CtTupleHash(family) => {
+                let tuple = join(Self::original_tuple(family), " . ");
+                return write!(f, "jhash {tuple} mod {} seed 0x1", u32::MAX);
+            }
             Self::SequenceHash { modulus, seed } => {
                 return write!(f, "jhash tcp sequence mod {modulus} seed {seed:#x}");
             }
@@ -246,7 +250,10 @@ impl Display for Statement {
                 timeout,
             } => {
                 let verb = timeout.map_or("delete", |_| "update");
-                let timeout = join(timeout.map(|it| format!(" timeout {}s", it.as_secs())), "");
+                let timeout = timeout.map_or_else(String::new, |it| match it.subsec_millis() {
+                    0 => format!(" timeout {}s", it.as_secs()),
+                    _ => format!(" timeout {}ms", it.as_millis()),
+                });
                 let value = join(value.map(|it| format!(" : {it}")), "");
                 write!(f, "{verb} @{set} {{ {key}{timeout}{value} }}")
             }

@@ -3,7 +3,7 @@
 //! Their entries are assured, so a new flow cannot evict them. The kernel's garbage collector can,
 //! but only after a flow has been dropped, and its next run may be a minute away.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use viaduct_mounts::sysctl;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::KernelSets;
 
+use crate::ruleset::conntrack_crowding::ID_SETS;
 use crate::ruleset::conntrack_quota::CLOSED;
 use crate::sysctls::conntrack_size;
 
@@ -44,7 +45,7 @@ pub(super) async fn run(sets: &KernelSets, pause_factor: u32) {
         if used > 90 * percent && (sets.keys(CLOSED).await).is_ok_and(|it| it.len() >= MIN_SAMPLES)
         {
             let began = Instant::now();
-            let evicted = evict(percent).await;
+            let evicted = evict(sets, percent).await;
             debug!(?evicted, "evicting closed connections from conntrack");
             if evicted.unwrap_or(0) < percent {
                 pause += began.elapsed() * pause_factor;
@@ -55,13 +56,14 @@ pub(super) async fn run(sets: &KernelSets, pause_factor: u32) {
 }
 
 /// Deletes all but `kept` of each client's closed connections, and returns the number deleted.
-async fn evict(kept: u32) -> io::Result<u32> {
+async fn evict(sets: &KernelSets, kept: u32) -> io::Result<u32> {
     let mut timeouts = HashMap::new();
     for (state, name) in STATES {
         let text = sysctl::read(&format!("netfilter/nf_conntrack_tcp_timeout_{name}"))?;
         timeouts.insert(state, text.trim().parse::<u32>().unwrap_or(0));
     }
     let mut closed = HashMap::<_, u32>::new();
+    let mut deleted = BTreeSet::new();
     retain_conntrack_entries(|entry| {
         let timeout = entry.tcp_state.and_then(|it| timeouts.get(&it));
         if timeout.is_none_or(|it| it.saturating_sub(entry.seconds_left) <= MIN_IDLE) {
@@ -69,8 +71,12 @@ async fn evict(kept: u32) -> io::Result<u32> {
         }
         let count = closed.entry(entry.client).or_default();
         *count += 1;
+        deleted.extend((*count > kept).then_some(entry.id));
         *count <= kept
     })
     .await?;
+    for name in ID_SETS {
+        (sets.delete(name, |key| deleted.contains(key)).await).map_err(io::Error::other)?;
+    }
     Ok(closed.values().map(|it| it.saturating_sub(kept)).sum())
 }

@@ -10,10 +10,12 @@
 
 mod address_owners;
 mod closed_connections;
+mod crowding_lease;
 mod desired_entries;
 pub(crate) mod device;
 mod entry_cache;
 mod error;
+mod expected_flows;
 mod inputs;
 #[cfg(test)]
 mod kernel_tests;
@@ -49,6 +51,7 @@ use self::address_owners::{AddressOwners, PodState};
 use self::desired_entries::DesiredEntries;
 use self::entry_cache::EntryCache;
 pub use self::error::FallbackError;
+use self::expected_flows::ExpectedFlows;
 pub use self::leftovers::{Leftovers, LeftoversError};
 use self::overlap_watch::OverlapWatch;
 pub use self::plan::{GATEWAY_V4, GATEWAY_V6};
@@ -90,6 +93,7 @@ pub(crate) struct Fallback {
     /// The Service rules, if this node implements Services.
     services: Option<Arc<ServiceRuleset>>,
     stale_conntrack: StaleConntrack,
+    expected_flows: ExpectedFlows,
     pub(crate) shaping: shaping::Shaping,
     /// The network policy rules, if policies are enforced.
     policies: Option<Arc<PolicyRuleset>>,
@@ -149,6 +153,7 @@ impl Fallback {
             nodes: NodeSets::default(),
             services: options.services.clone(),
             stale_conntrack,
+            expected_flows: ExpectedFlows::default(),
             policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
             routed_prefixes: options.routed_prefixes.clone(),

@@ -11,7 +11,8 @@ use tracing::debug;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::{Family, KernelSets, NftError};
 
-use super::closed_connections;
+use super::{closed_connections, crowding_lease};
+use crate::ruleset::conntrack_crowding::{ID_SETS, RECENT_SLOTS};
 use crate::ruleset::conntrack_quota::{
     BLOCKED, DENIED, FULL, OVERFLOW, SAMPLES, SLOT_OWNERS, SLOTS, named, sampling_intervals, slot,
 };
@@ -29,6 +30,7 @@ pub(super) fn spawn(sets: KernelSets) -> watch::Receiver<BTreeSet<IpAddr>> {
     tokio::spawn(async move {
         tokio::select! {
             () = closed_connections::run(&own_sets, PAUSE_FACTOR) => {}
+            () = crowding_lease::run(&own_sets) => {}
             () = own_sender.closed() => {}
         }
     });
@@ -74,12 +76,13 @@ pub(super) fn leading_address(key: &[u8], family: Family) -> Option<IpAddr> {
 }
 
 /// Removes the samples that have no conntrack entry, or that date from another table size.
-async fn prune(sets: &KernelSets, table_size: u32) -> io::Result<()> {
+pub(super) async fn prune(sets: &KernelSets, table_size: u32) -> io::Result<()> {
     let [slots, slots6] = Family::ALL.map(|it| named(SLOTS, it));
     let names = [SAMPLES, OVERFLOW, SLOT_OWNERS, &slots, &slots6];
+    let names = [&names[..], &ID_SETS[..]].concat();
     // The sets are read first, so that a sample that is added meanwhile stays.
     let mut stale = BTreeSet::new();
-    for name in names {
+    for name in &names {
         stale.extend(sets.keys(name).await.map_err(io::Error::other)?);
     }
     let [interval, slot_interval] = sampling_intervals(table_size);
@@ -109,13 +112,13 @@ pub(super) async fn forget(
     pods: &BTreeSet<IpAddr>,
     ids: &BTreeSet<[u8; 4]>,
 ) -> Result<(), NftError> {
-    for name in [SAMPLES, OVERFLOW, SLOT_OWNERS] {
+    for name in [[SAMPLES, OVERFLOW, SLOT_OWNERS], ID_SETS].concat() {
         sets.delete(name, |key| ids.contains(key)).await?;
     }
     for family in Family::ALL {
         let is_stale =
             |key: &[u8]| leading_address(key, family).is_some_and(|it| pods.contains(&it));
-        for name in [SLOTS, DENIED, BLOCKED] {
+        for name in [SLOTS, RECENT_SLOTS, DENIED, BLOCKED] {
             sets.delete(&named(name, family), is_stale).await?;
         }
     }

@@ -144,6 +144,9 @@ impl Fallback {
     /// Deletes the conntrack entries that the installed rules have made stale.
     fn flush_conntrack(&mut self) {
         self.stale_conntrack.flush();
+        if let Some(ruleset) = &self.policies {
+            self.expected_flows.revalidate(ruleset);
+        }
         if let (Some(ruleset), Some(flowtables)) = (&self.policies, &self.flowtables) {
             flowtables.policies.send_if_modified(|it| {
                 !Arc::ptr_eq(&std::mem::replace(it, Arc::clone(&ruleset.policies)), it)

@@ -17,6 +17,7 @@
 //!   the pod's packets of that protocol are dropped before conntrack.
 //!
 //! The agent removes the samples of entries that are deleted (`fallback/quota_samples.rs`).
+//! [`conntrack_crowding`] covers the entries that are not pinned.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -28,6 +29,7 @@ use viaduct_nftables::{
     Chain, Expr, Family, Field, Hook, Rule, RuleDrop, Set, Table, Value, priority,
 };
 
+use super::conntrack_crowding::{self, RECENT_SLOTS, RECORD_ASSURED};
 use super::node_sets::NodeSets;
 use super::{notrack, of_family};
 use crate::options::NetworkOptions;
@@ -36,6 +38,8 @@ use crate::options::NetworkOptions;
 const CHAIN: &str = "conntrack_quota";
 const ADMIT: &str = "quota_admit";
 const BLOCK: &str = "quota_block";
+/// The chain that adds a flow's client to [`BLOCKED`], if it is above its share.
+pub(super) const BLOCK_CLIENT: &str = "quota_block_client";
 const CHECK_SHARE: &str = "quota_check_share";
 const PROBE: &str = "quota_probe";
 const RECORD: &str = "quota_record";
@@ -76,13 +80,13 @@ const PROBES: u32 = 32;
 const TIMEOUTS: [u64; 5] = [30, 120, 300, 3600, 86_400];
 /// The default timeout of an established connection. Each sample starts with it, because the kernel
 /// cannot restore an element that outlives its first timeout.
-const LONGEST: Duration = seconds(432_000);
+pub(super) const LONGEST: Duration = seconds(432_000);
 
 /// The timeout of a closed connection's sample. Before Linux 6.5, an element that a rule deletes can
 /// keep its room in the set.
 const RELEASED: Duration = seconds(1);
 
-const fn seconds(count: u64) -> Duration {
+pub(super) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
@@ -103,12 +107,12 @@ pub(crate) const fn slot(id: [u8; 4]) -> [u8; 4] {
     [id[0] % (GROUPS * GROUPS), 0, 0, 0]
 }
 
-/// The quota's rules for received packets, after conntrack. Each ends its base chain if it matches.
+/// The quota's rules for received packets, after conntrack.
 pub(super) struct QuotaRules {
-    /// Records a sample of the assured entries.
+    /// Records a sample of the assured entries, and then ends its base chain.
     pub(super) sample: Rule,
-    /// Admits or drops a new flow while the table is nearly full.
-    pub(super) admit: Rule,
+    /// Count a new flow, and admit or drop it while the table is nearly full.
+    pub(super) admit: Vec<Rule>,
 }
 
 /// Adds the quota for local and remote pods. Call this after [`notrack::fill`].
@@ -123,7 +127,7 @@ pub(super) fn fill(
     add_sets(table, &families, table_size / interval);
     let closed = is_closed().then(&is_sampled(slot_interval));
     let mut rare = vec![closed.then(&update_sample(CLOSED, seconds(120)))];
-    let (mut deny, mut block) = (Vec::new(), Vec::new());
+    let (mut deny, mut block, mut from_pods) = (Vec::new(), Vec::new(), Vec::new());
     for own in network.own_addresses() {
         let family = Family::of(own);
         let from_pod = opened_by_pod(table, network, nodes, own);
@@ -132,13 +136,15 @@ pub(super) fn fill(
         deny.push(Rule::new().update_set(named(DENIED, family), Saddr(family), None, seconds(30)));
         let blocked = Rule::new().in_set([Saddr(family), L4Proto], named(BLOCKED, family));
         block.push(blocked.goto(CHAIN));
+        from_pods.push((family, from_pod));
     }
     table.add_chain(BLOCK, Chain::new(block));
     let is_full = Rule::new().in_set(flag(), FULL);
     table.prepend_rule(notrack::RECEIVED, is_full.jump(BLOCK));
     deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).drop(RuleDrop::ConntrackQuota)));
     table.add_chain(CHAIN, Chain::new(deny));
-    table.add_chain(RECORD, record(rare, &families));
+    table.add_chain(RECORD, record(rare));
+    table.add_chain(BLOCK_CLIENT, block_client(&families));
     for set in [SAMPLES, OVERFLOW] {
         let rules = follow_timeout(|timeout| update_sample(set, timeout));
         table.add_chain(timeout_chain(set), Chain::new(rules));
@@ -149,11 +155,10 @@ pub(super) fn fill(
 
     let assured = Rule::new().has_flag(CtStatus, Value::ASSURED);
     let sample = assured.then(&is_sampled(interval)).goto(RECORD);
+    let mut admit = conntrack_crowding::fill(table, &from_pods, table_size);
     // Only a flow's first packet has an unconfirmed entry.
-    let admit = Rule::new()
-        .is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED)
-        .in_set(flag(), FULL)
-        .goto(ADMIT);
+    let is_first = Rule::new().is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED);
+    admit.push(is_first.in_set(flag(), FULL).goto(ADMIT));
     let sent = Chain::filter(Hook::Output, priority::MANGLE + 1, [sample.clone()]);
     table.add_chain("quota_out", sent);
     QuotaRules { sample, admit }
@@ -209,12 +214,13 @@ fn opened_by_pod(
 }
 
 /// Returns the chain for the packets of sampled entries. It starts with `rules`.
-fn record(mut rules: Vec<Rule>, families: &[Family]) -> Chain {
+fn record(mut rules: Vec<Rule>) -> Chain {
     let release = |set: &str| (is_closed().in_set(CtId, set)).then(&update_sample(set, RELEASED));
     let add = |set: &str| update_sample(set, LONGEST).goto(timeout_chain(set));
     rules.extend([
         release(SAMPLES),
         release(OVERFLOW),
+        Rule::new().jump(RECORD_ASSURED),
         is_closed().accept(),
         (Rule::new().in_set(CtId, OVERFLOW))
             .then(&update_sample(SAMPLES, LONGEST))
@@ -224,8 +230,13 @@ fn record(mut rules: Vec<Rule>, families: &[Family]) -> Chain {
             .update_set(FULL, flag(), None, LONGEST)
             .update_set(PROBING, flag(), None, LONGEST),
         add(OVERFLOW),
-        Rule::new().jump(CHECK_SHARE),
+        Rule::new().goto(BLOCK_CLIENT),
     ]);
+    Chain::new(rules)
+}
+
+fn block_client(families: &[Family]) -> Chain {
+    let mut rules = vec![Rule::new().jump(CHECK_SHARE)];
     rules.extend(families.iter().map(|&it| {
         let key = [CtSaddr(Original, it), L4Proto];
         Rule::new().update_set(named(BLOCKED, it), key, None, seconds(10))
@@ -233,11 +244,16 @@ fn record(mut rules: Vec<Rule>, families: &[Family]) -> Chain {
     Chain::new(rules)
 }
 
+/// Returns the client and the [`slot`] of a packet's entry.
+pub(super) fn slot_key(family: Family) -> Expr {
+    Expr::from(CtSaddr(Original, family)).concat(CtId.masked(slot([u8::MAX; 4])))
+}
+
 /// Returns the chain that gives a free slot to an entry. Only that entry can release the slot, or a
 /// pod's short connections would hide its long ones.
 fn record_slot(family: Family) -> Chain {
     let slots = &*named(SLOTS, family);
-    let key = || Expr::from(CtSaddr(Original, family)).concat(CtId.masked(slot([u8::MAX; 4])));
+    let key = || slot_key(family);
     let update = |timeout| {
         Rule::new()
             .update_set(slots, key(), None, timeout)
@@ -260,7 +276,9 @@ fn check_share(families: &[Family]) -> Chain {
     let is_empty = |family, group| {
         (0..GROUPS).fold(Rule::new(), |rule, index| {
             let number = Constant(u32::from_ne_bytes(slot([group * GROUPS + index; 4])));
-            rule.not_in_set([CtSaddr(Original, family), number], named(SLOTS, family))
+            let key = [CtSaddr(Original, family), number];
+            rule.not_in_set(key, named(SLOTS, family))
+                .not_in_set(key, named(RECENT_SLOTS, family))
         })
     };
     let groups = (families.iter()).flat_map(|&it| (0..GROUPS).map(move |group| (it, group)));
@@ -302,7 +320,7 @@ fn follow_timeout(update: impl Fn(Duration) -> Rule) -> [Rule; TIMEOUTS.len()] {
 }
 
 /// Adds or refreshes a sample, and matches if there was room.
-fn update_sample(set: &str, timeout: Duration) -> Rule {
+pub(super) fn update_sample(set: &str, timeout: Duration) -> Rule {
     Rule::new().update_set(set, CtId, None, timeout)
 }
 
@@ -311,18 +329,18 @@ fn timeout_chain(set: &str) -> String {
     format!("{set}_timeout")
 }
 
-fn is_sampled(interval: u32) -> Rule {
+pub(super) fn is_sampled(interval: u32) -> Rule {
     Rule::new().is(CtId.masked((interval - 1).to_be_bytes()), [0_u8; 4])
 }
 
 /// Matches a closing TCP connection by its timeout, because conntrack may ignore a FIN or an RST.
-fn is_closed() -> Rule {
+pub(super) fn is_closed() -> Rule {
     Rule::new()
         .is(L4Proto, Value::TCP)
         .expires_within(seconds(121))
 }
 
 /// Returns the only key of [`FULL`] and [`PROBING`].
-fn flag() -> Expr {
+pub(super) fn flag() -> Expr {
     Mark.masked(0_u32)
 }

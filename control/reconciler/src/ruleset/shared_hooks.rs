@@ -34,9 +34,11 @@ pub(super) fn fill(
         Some(accept_known.clone()),
         Some(in_state(Value::INVALID).jump(INVALID)),
         has_services.then(|| in_state(Value::INVALID | Value::NEW).jump(SOURCE_FILTER)),
-        admit,
     ];
-    let rules = received.into_iter().flatten();
+    let rules = received
+        .into_iter()
+        .flatten()
+        .chain(admit.unwrap_or_default());
     table.add_chain(
         "tracked",
         Chain::filter(Hook::Prerouting, priority::MANGLE, rules),

@@ -48,6 +48,11 @@ pub(crate) fn used() -> Option<u32> {
     count.trim().parse().ok()
 }
 
+/// Returns the number of hash buckets, or `None` if conntrack is not loaded.
+pub(crate) fn buckets() -> Option<u32> {
+    sysctl::read(BUCKETS_SYSCTL).ok()?.trim().parse().ok()
+}
+
 fn minimums_for(cpus: usize) -> [(&'static str, usize); 2] {
     let entries = (cpus * ENTRIES_PER_CPU).clamp(MIN_ENTRIES, MAX_ENTRIES);
     [

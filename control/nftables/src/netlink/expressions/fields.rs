@@ -110,11 +110,20 @@ impl RuleEncoder {
                 let size = Field::Saddr(family).data_type().size();
                 self.load(Field::Saddr(family), Register::SCRATCH);
                 self.load(Field::Daddr(family), Register::SCRATCH.after(size));
-                return self.hash_scratch(2 * size, modulus, seed, to);
+                return self.hash(Register::SCRATCH, 2 * size, modulus, seed, to);
+            }
+            Field::CtTupleHash(family) => {
+                // An IPv6 tuple does not fit the scratch registers.
+                let (from, mut size) = (to.after(16), 0);
+                for part in Field::original_tuple(family) {
+                    self.load(part, from.after(size));
+                    size += part.data_type().size().next_multiple_of(4);
+                }
+                return self.hash(from, size, u32::MAX, 1, to);
             }
             Field::SequenceHash { modulus, seed } => {
                 self.load_payload(TRANSPORT_HEADER, 4, 4, Register::SCRATCH);
-                return self.hash_scratch(4, modulus, seed, to);
+                return self.hash(Register::SCRATCH, 4, modulus, seed, to);
             }
         };
         self.load_payload(base, offset, size, to);
@@ -169,11 +178,11 @@ impl RuleEncoder {
         });
     }
 
-    /// Hashes `size` bytes of the scratch registers.
-    fn hash_scratch(&mut self, size: usize, below: u32, hash_seed: u32, to: Register) {
+    /// Hashes `size` bytes of the registers that start at `from`.
+    fn hash(&mut self, from: Register, size: usize, below: u32, hash_seed: u32, to: Register) {
         let (source, destination, length, modulus, seed) = (1, 2, 3, 4, 5);
         self.expression("hash", |it| {
-            it.size(source, Register::SCRATCH.number());
+            it.size(source, from.number());
             it.size(destination, to.number()).size(length, size);
             it.u32(modulus, below).u32(seed, hash_seed)
         });
