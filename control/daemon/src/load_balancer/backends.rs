@@ -1,6 +1,6 @@
 //! Tracks this node's backends, at a cost that does not grow with the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use viaduct_config::Config;
@@ -61,26 +61,39 @@ impl NodeBackends {
 #[derive(Default)]
 pub(crate) struct BackendTracker {
     slices: Objects<ObjectName, EndpointSlice>,
-    /// The Service and the local endpoints of each slice that has any.
-    here: BTreeMap<ObjectName, (ObjectName, Vec<(IpAddr, Backends)>)>,
+    services: Objects<ObjectName, Service>,
+    /// The Services with `externalTrafficPolicy: Local`.
+    local: BTreeSet<ObjectName>,
+    /// The local endpoints of each slice that has any, by Service and slice.
+    here: BTreeMap<[ObjectName; 2], Vec<(IpAddr, Backends)>>,
 }
 
 impl BackendTracker {
     /// Returns this node's backends.
     pub(crate) fn update(&mut self, config: &Config, source: &ClusterState) -> NodeBackends {
         let cluster = &source.cluster;
-        for (name, _, slice) in changes(&self.slices, &cluster.slices) {
-            self.here.remove(name);
+        for (name, old, slice) in changes(&self.slices, &cluster.slices) {
+            if let Some(old) = old {
+                self.here.remove(&[service_of(name, old), name.clone()]);
+            }
             let Some(slice) = slice else { continue };
             let endpoints = slice.endpoints.iter();
             let here = endpoints.filter(|it| it.node.as_deref() == Some(config.node.name.as_str()));
             let here: Vec<_> = here.map(|it| (it.address, Backends::of(it))).collect();
             if !here.is_empty() {
                 self.here
-                    .insert(name.clone(), (service_of(name, slice), here));
+                    .insert([service_of(name, slice), name.clone()], here);
             }
         }
         self.slices.clone_from(&cluster.slices);
+        for (name, _, service) in changes(&self.services, &cluster.services) {
+            if service.is_some_and(|it| it.local_outside) {
+                self.local.insert(name.clone());
+            } else {
+                self.local.remove(name);
+            }
+        }
+        self.services.clone_from(&cluster.services);
         // A stale cache lists the pods from before a reboot. `hostNetwork` pods never attach.
         let pod_cidrs = || config.networks.iter().flat_map(|it| &it.pod_prefixes);
         let exists = |address: &IpAddr| {
@@ -88,15 +101,11 @@ impl BackendTracker {
                 || !pod_cidrs().any(|it| it.contains(address))
                 || config.pods.iter().any(|it| it.addresses.contains(address))
         };
-        let is_local = |name: &ObjectName| {
-            cluster
-                .services
-                .get(name)
-                .is_some_and(|it| it.local_outside)
-        };
         let mut found = NodeBackends::default();
-        for (service, endpoints) in self.here.values().filter(|it| is_local(&it.0)) {
-            for (address, state) in endpoints.iter().filter(|it| exists(&it.0)) {
+        for service in &self.local {
+            let slices = self.here.range([service.clone(), ObjectName::default()]..);
+            let slices = slices.take_while(|(key, _)| key[0] == *service);
+            for (address, state) in slices.flat_map(|it| it.1).filter(|it| exists(&it.0)) {
                 found.add(service, *address, *state);
             }
         }
