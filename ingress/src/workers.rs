@@ -14,6 +14,7 @@ use tokio::task::spawn_local;
 
 use crate::ProxyShared;
 use crate::telemetry::requests::WorkerMetrics;
+use crate::transport::timers::TimerPool;
 use crate::upstream::ConnectionPool;
 
 /// The total size of the backend connection pools, divided among the workers.
@@ -29,6 +30,7 @@ pub(crate) struct ProxyWorker {
     pub(crate) shared: Arc<ProxyShared>,
     pub(crate) pool: Rc<ConnectionPool>,
     pub(crate) metrics: Arc<WorkerMetrics>,
+    pub(crate) timers: TimerPool,
     /// Limits the mirrored requests of all workers.
     pub(crate) mirror_slots: Arc<Semaphore>,
 }
@@ -109,6 +111,7 @@ fn start(
             metrics: shared.metrics.requests.add_worker(),
             shared,
             pool: Rc::clone(&pool),
+            timers: TimerPool::default(),
             mirror_slots,
         });
         spawn_local(async move { pool.sweep().await });

@@ -13,7 +13,7 @@ use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Version};
 use hyper::body::{Body, Incoming};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep};
 
 use super::Session;
 use crate::annotated::AnnotatedRule;
@@ -222,8 +222,8 @@ impl Exchange {
     }
 
     /// Records that the request starts to wait for the endpoint.
-    pub(super) fn start_waiting(&mut self) {
-        self.waiting_since = Instant::now();
+    pub(super) fn start_waiting(&mut self, now: Instant) {
+        self.waiting_since = now;
         if self.busy.is_none() {
             self.busy = Some(self.session.client.activity.begin());
         }
@@ -238,9 +238,10 @@ impl Exchange {
                 ready!(timer.as_mut().poll(cx));
                 now = Instant::now();
             }
-            match self.next_check(now) {
-                Ok(due) => self.timer = Some(Box::pin(sleep_until(due))),
-                Err(failure) => return Poll::Ready(failure),
+            match (self.next_check(now), &mut self.timer) {
+                (Ok(due), Some(timer)) => timer.as_mut().reset(due),
+                (Ok(due), None) => self.timer = Some(self.session.worker.timers.take(due)),
+                (Err(failure), _) => return Poll::Ready(failure),
             }
         }
     }
@@ -278,6 +279,9 @@ fn text(value: Option<&HeaderValue>) -> Option<&str> {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
+        if let Some(timer) = self.timer.take() {
+            self.session.worker.timers.put(timer);
+        }
         let shared = &self.session.worker.shared;
         let took = self.began.elapsed();
         let source = self.matched.as_ref().map(|it| &*it.rule.source);

@@ -152,11 +152,12 @@ fn send_to_mirrors(exchange: &Exchange, request: &Request<RequestBody>) {
 
 /// Starts the timeouts of an attempt.
 fn start_timeouts(exchange: &mut Exchange) {
-    exchange.start_waiting();
+    let now = Instant::now();
+    exchange.start_waiting(now);
     let timeouts = exchange.matched.as_ref().map(|it| it.rule.action.timeouts);
     let timeouts = timeouts.unwrap_or_default();
     let whole = (timeouts.request).and_then(|it| exchange.began.checked_add(it));
-    let attempt = (timeouts.backend_request).and_then(|it| Instant::now().checked_add(it));
+    let attempt = (timeouts.backend_request).and_then(|it| now.checked_add(it));
     exchange.deadline = whole.into_iter().chain(attempt).min();
 }
 

@@ -117,7 +117,7 @@ fn poll_backend(
     let (failure, error) = match Pin::new(&mut *body).poll_frame(cx) {
         Poll::Pending => {
             if exchange.busy.is_none() {
-                exchange.start_waiting();
+                exchange.start_waiting(Instant::now());
             }
             let failure = ready!(exchange.poll_timeout(cx));
             (failure, failure.into())

@@ -4,3 +4,4 @@ pub(crate) mod connection;
 pub(crate) mod idle;
 pub(crate) mod lenient;
 pub(crate) mod runtime;
+pub(crate) mod timers;
