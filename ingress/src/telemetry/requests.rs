@@ -208,9 +208,9 @@ mod tests {
             r#"requests_total{ingress="a",code="200"} 2"#,
             r#"seconds_sum{ingress="a"} 60.5"#,
             r#"seconds_count{ingress="a"} 2"#,
-            r#"{ingress="a",le="0.25"} 0"#,
-            r#"{ingress="a",le="0.5"} 1"#,
-            r#"{ingress="a",le="+Inf"} 2"#,
+            r#"{le="0.25",ingress="a"} 0"#,
+            r#"{le="0.5",ingress="a"} 1"#,
+            r#"{le="+Inf",ingress="a"} 2"#,
         ] {
             assert!(text.lines().any(|it| it.ends_with(line)), "{line}: {text}");
         }
