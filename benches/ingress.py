@@ -169,7 +169,8 @@ def ask_securely(port, host, connections, seconds):
     """Requests a second by HTTP/2 over TLS, ten at a time over each connection."""
     command = ["h2load", "--threads=1", f"--clients={connections}", "--max-concurrent-streams=10", f"--duration={seconds}"]
     command += [f"--connect-to=127.0.0.1:{port}", f"https://{host}/"]
-    said = subprocess.run([*map(str, command)], text=True, capture_output=True, check=True).stdout
+    # On an overloaded machine, h2load can miss the end of its duration and never stop.
+    said = subprocess.run([*map(str, command)], text=True, capture_output=True, check=True, timeout=seconds + 30).stdout
     if failed := re.search(r"requests: .* ([1-9]\d*) failed", said):
         print(f"port {port}: {failed[0]}", file=sys.stderr)
     return float(re.search(r"finished in .*?, ([\d.]+) req/s", said)[1])
