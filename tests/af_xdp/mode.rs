@@ -5,12 +5,13 @@ use std::time::Duration;
 use viaduct_api::ports::{Hook, XdpMode};
 
 use super::rig::{
-    PORT, await_workers, bind, connect_tcp, connect_udp, setup, tcp_round_trip, udp_round_trip,
+    PORT, await_workers, bind, by_workers, connect_tcp, connect_udp, setup, tcp_round_trip,
+    udp_round_trip,
 };
 use crate::common::nat_cluster::{SERVICE, SERVICES};
 use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Topology, wait_for};
 
-fn cluster(attach: TestAttachMode) -> Topology<3> {
+pub(super) fn cluster(attach: TestAttachMode) -> Topology<3> {
     let more = &format!("{SERVICES}policies = true");
     Topology::nat_with(&AgentSetup {
         more,
@@ -24,6 +25,8 @@ fn assert_policy_decides(mode: TestAttachMode, by_service: bool) {
     let cluster = cluster(mode);
     let client = &cluster.pods[0];
     cluster.allow_only_port(PORT);
+    let (_, interfaces) = cluster.agents[0].command("interfaces");
+    assert_eq!(interfaces.matches(" isolated ").count(), 2, "{interfaces}");
     for (pod, nodes) in cluster.pods[1..].iter().zip([1, 2]) {
         cluster.use_backends(&[pod]);
         let (server, agents) = (bind(pod, PORT), &cluster.agents[..nodes]);
@@ -80,6 +83,26 @@ fn workers_forward_only_what_policies_allow_without_the_fast_path() {
 #[test]
 fn workers_apply_the_nat_of_allowed_service_flows() {
     assert_policy_decides(TestAttachMode::AfXdp, true);
+}
+
+#[test]
+fn workers_take_over_a_one_way_flow_that_the_kernel_has_opened() {
+    let cluster = cluster(TestAttachMode::AfXdp);
+    let ([client, backend, _], agent) = (&cluster.pods, &cluster.agents[0]);
+    cluster.use_backends(&[backend]);
+    let (client, server) = (connect_udp(client, (SERVICE[0], 80)), bind(backend, PORT));
+    let deliver = |bytes: &[u8]| {
+        client.send(bytes).unwrap();
+        server.recv(&mut [0]).unwrap();
+    };
+    // Only the kernel opens a flow with a fragmented datagram.
+    deliver(&[0; 3000]);
+    wait_for("the workers to forward the flow", || {
+        let before = by_workers(agent);
+        (0..40).for_each(|_| deliver(b"x"));
+        by_workers(agent) >= before + 40
+    });
+    udp_round_trip(&client, &server);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Renders `viaduct interfaces`.
 
-use viaduct_api::ports::{Memif, Ports};
+use viaduct_api::ports::{Hook, Memif, Port, PortState, Ports};
 
 use super::table::{Cell, cell, fixes_text, lines, optional, table};
 
@@ -9,6 +9,15 @@ use super::table::{Cell, cell, fixes_text, lines, optional, table};
 /// usually equal.
 pub(super) fn pod_cell(pod: Option<&str>, port: &str) -> Cell {
     optional(pod.filter(|pod| *pod != port))
+}
+
+/// Returns an interface's state. JSON calls every pod under a policy `kernel`, even if workers
+/// forward for it.
+fn state(port: &Port) -> &'static str {
+    match (port.state, &port.device) {
+        (PortState::Kernel, Some(device)) if device.hook == Hook::Xdp => "isolated",
+        (state, _) => state.as_str(),
+    }
 }
 
 fn memif_state(memif: &Memif) -> String {
@@ -51,7 +60,7 @@ pub(crate) fn ports_text(reply: &Ports) -> String {
             ("NAME", |it| cell(&it.name)),
             ("POD", |it| pod_cell(it.pod.as_deref(), &it.name)),
             ("INTERFACE", |it| optional(it.interface.as_ref())),
-            ("STATE", |it| cell(it.state)),
+            ("STATE", |it| cell(state(it))),
             ("EBPF IN", |it| cell(it.fast_path.forwarded.rx_packets)),
             ("EBPF OUT", |it| cell(it.fast_path.forwarded.tx_packets)),
             ("WORKERS IN", |it| cell(it.workers.rx_packets)),

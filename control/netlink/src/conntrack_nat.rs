@@ -21,6 +21,9 @@ const BE_LIBERAL: u8 = 0x08;
 /// number adjustment: `CTA_HELP`, `CTA_SEQ_ADJ_ORIG`, `CTA_SEQ_ADJ_REPLY`, `CTA_SYNPROXY`.
 const MANGLING_ATTRIBUTES: [u16; 4] = [5, 15, 16, 24];
 
+/// The seconds for which an entry must outlast a packet, so that revalidation keeps it alive.
+const MIN_TIMEOUT: u32 = 3;
+
 /// The original source and destination of a DNATed connection, before any NAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreNatTuple {
@@ -28,6 +31,8 @@ pub struct PreNatTuple {
     pub client: SocketAddr,
     /// The destination address and port, before DNAT.
     pub to: SocketAddr,
+    /// Whether it is a UDP flow that has had no reply.
+    pub is_one_way: bool,
 }
 
 /// The reason why a connection's NAT cannot be offloaded to the fast path.
@@ -151,7 +156,12 @@ fn check_offloadable(
     if !status.contains(Status::DstNat) || (client, to) == (expected_reply.1, expected_reply.0) {
         return Err(NatOffloadBlocker::NoDnat);
     }
-    if !status.contains(Status::Assured) || status.contains(Status::Dying) {
+    // Without a reply, a UDP flow never becomes assured.
+    let is_one_way = protocol == Protocol::Udp
+        && !status.contains(Status::SeenReply)
+        && (attributes.iter())
+            .any(|it| matches!(it, ConntrackAttribute::CtaTimeout(MIN_TIMEOUT..)));
+    if !(is_one_way || status.contains(Status::Assured)) || status.contains(Status::Dying) {
         return Err(NatOffloadBlocker::NotEstablished);
     }
     if status.contains(Status::Offload) {
@@ -164,7 +174,11 @@ fn check_offloadable(
     if protocol == Protocol::Tcp && tcp_state(attributes) != Some(ESTABLISHED) {
         return Err(NatOffloadBlocker::NotEstablished);
     }
-    Ok(PreNatTuple { client, to })
+    Ok(PreNatTuple {
+        client,
+        to,
+        is_one_way,
+    })
 }
 
 pub(crate) fn tcp_state(attributes: &[ConntrackAttribute]) -> Option<u8> {

@@ -14,7 +14,7 @@
 // policy selects a local end of the connection, each change of Viaduct's rules forces such a check
 // at once. SYN, FIN and RST packets always go through the kernel.
 //
-// A connection is busy after 30 packets within 3 seconds, and a UDP flow must then stay active for
+// A connection is busy after 30 packets within 3 seconds, and an answered UDP flow must then last
 // 2 more. A connection stays in the kernel if a pod has a bandwidth limit, if it enters on another
 // NIC than the underlay, if it has a conntrack helper, a SYN proxy, an alias port or a foreign
 // mark, or if its client is external and the node has IPsec policies. With XDP on the underlay, so

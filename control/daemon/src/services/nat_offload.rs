@@ -87,11 +87,8 @@ impl NatOffloadTask {
     }
 
     async fn offload(&mut self, candidate: &NatCandidate) -> io::Result<String> {
-        if self
-            .router
-            .lock()
-            .track_external_replies(candidate.in_ifindex)
-        {
+        let is_external = (self.router.lock()).track_external_replies(candidate.in_ifindex);
+        if is_external {
             self.underlay = Some(candidate.in_ifindex);
             if self.ipsec.may_encrypt().await {
                 return Ok("NAT not offloaded: the kernel may encrypt this connection".to_owned());
@@ -102,6 +99,9 @@ impl NatOffloadTask {
             match prepare_nat_offload(candidate.protocol, candidate.client, candidate.backend)
                 .await?
             {
+                Ok(it) if it.is_one_way && is_external => {
+                    return Ok("NAT not offloaded: its source may be spoofed".to_owned());
+                }
                 Ok(it) => OriginalTuple {
                     client: it.client,
                     service: it.to,
