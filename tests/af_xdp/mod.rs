@@ -11,6 +11,7 @@ mod handover;
 mod known_flows;
 mod mode;
 mod queues;
+mod reinjection;
 mod rig;
 mod umem_growth;
 mod umem_leaks;

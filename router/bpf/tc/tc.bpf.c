@@ -13,6 +13,16 @@
 #include "tc_pod.h"
 #include "tc_underlay.h"
 
+// Returns a frame to its ingress interface. Only generic XDP runs on it again.
+static __always_inline int reinject(struct ethhdr *eth, __u32 ifindex)
+{
+	const struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
+
+	if (dev && !dev->generic_xdp)
+		accept_reinjected(eth, dev);
+	return bpf_redirect(ifindex, BPF_F_INGRESS);
+}
+
 // Ingress of an upcall veth's host end. Redirects a worker's output to its egress interface.
 SEC("classifier")
 int viaduct_tc_trunk(struct __sk_buff *skb)
@@ -33,6 +43,8 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 	port = bpf_map_lookup_elem(&ports, &port_id);
 	if (!port || !port->ifindex)
 		return to_tc_action(drop(OUTCOME_PORT_GONE));
+	if (mac.flags == UPCALL_REINJECTED)
+		return reinject(eth, port->ifindex);
 	copy_mac(eth->h_source, port->gateway_mac);
 	if (port_id == UNDERLAY_PORT) {
 		if (capture_tx_enabled()) {

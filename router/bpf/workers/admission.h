@@ -7,6 +7,10 @@
 //
 // A worker applies DNAT before it routes a pod's packet, and reverse NAT after it has routed a
 // packet to a pod. A flow that needs both stays on the fast path.
+//
+// The kernel has to see a packet that revalidates its flow, and a NATed FIN or RST. In AF_XDP mode,
+// such a packet waits in the worker's queue like the rest of its flow. The worker then *reinjects*
+// it: the packet arrives on its interface again, and XDP passes it to the tc programs.
 #ifndef VIADUCT_ADMISSION_H
 #define VIADUCT_ADMISSION_H
 
@@ -32,6 +36,7 @@ enum admission {
 	ADMIT_ALLOWED,
 	ADMIT_DNAT,
 	ADMIT_REVERSE_NAT,
+	ADMIT_REINJECT,
 };
 
 // Returns the `enum admission` that a flow's NAT needs.
@@ -41,8 +46,8 @@ static __always_inline enum admission admit_nat(const struct flow_entry *entry,
 	const struct packet_info *pkt = &scratch->pkt;
 	bool from_pod = scratch->xsk.src_id != UNDERLAY_PORT;
 
-	if (entry->has_nat != scratch->flow.ref.end + 1 || !is_fresh(entry, scratch) ||
-	    opens_or_closes(pkt) || (from_pod && entry->in_ifindex != scratch->flow.sender))
+	if (entry->has_nat != scratch->flow.ref.end + 1 ||
+	    (from_pod && entry->in_ifindex != scratch->flow.sender))
 		return ADMIT_NONE;
 	scratch->nat_tuple = entry->nat_tuple;
 	scratch->nat.out_ifindex = entry->out_ifindex;
@@ -96,7 +101,7 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 	return admission;
 }
 
-// Like `check_verdict`, but never starts a revalidation: the next program does that.
+// Like `check_verdict`, but leaves a verdict's age to `schedule_revalidation`.
 static __always_inline enum flow_action check_policies(struct flow_entry *entry,
 						       struct scratch *scratch, bool is_evaluated)
 {
@@ -109,10 +114,32 @@ static __always_inline enum flow_action check_policies(struct flow_entry *entry,
 	else if (entry->owner != OWNER_FLOW_TABLE)
 		is_allowed = false;
 	else if (is_evaluated)
-		is_allowed = apply_evaluation(entry, scratch) && is_fresh(entry, scratch);
+		is_allowed = apply_evaluation(entry, scratch);
 	else
 		return check_verdict(entry, scratch);
 	return is_allowed ? FLOW_FORWARD : FLOW_NEEDS_VERDICT;
+}
+
+// Returns the `enum admission` of a packet whose flow depends on the kernel (revalidation.h).
+static __always_inline enum admission schedule_revalidation(struct flow_entry *entry,
+							    const struct scratch *scratch,
+							    enum admission admission)
+{
+	bool ends_nat = entry->has_nat && opens_or_closes(&scratch->pkt);
+	// As `probed_ns`, it is so old that the tc program sends the reinjected packet to the kernel.
+	__u64 probe_is_queued = entry->validated_ns + 1;
+
+	if (!ends_nat && is_fresh(entry, scratch))
+		return admission;
+	if (!scratch->xsk.stage || only_acknowledges(&scratch->pkt) ||
+	    is_older(entry->validated_ns, scratch->now_ns, OFFLOAD_EXPIRY))
+		return ADMIT_NONE;
+	if (ends_nat)
+		return ADMIT_REINJECT;
+	if (entry->probed_ns == probe_is_queued || may_skip_kernel(entry, scratch))
+		return admission;
+	entry->probed_ns = probe_is_queued;
+	return ADMIT_REINJECT;
 }
 
 // Returns whether the kernel has no part in a flow. The table owns only TCP and UDP in the default
@@ -154,6 +181,11 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 	action = admission ? check_policies(entry, scratch, is_evaluated) : FLOW_NEEDS_VERDICT;
 	if (action != FLOW_FORWARD)
 		return action == FLOW_NEEDS_RULES ? ADMIT_NEEDS_RULES : ADMIT_NONE;
+	if (entry->has_nat || is_evaluated) {
+		admission = schedule_revalidation(entry, scratch, admission);
+		if (admission == ADMIT_NONE || admission == ADMIT_REINJECT)
+			return admission;
+	}
 
 	advance_flow(entry, &scratch->flow.ref, scratch);
 	own->handler = scratch->flow.handler = HANDLER_WORKERS;

@@ -37,6 +37,7 @@ struct upcall_mac {
 #define UPCALL_OWN_MAC 1 // the original source MAC was the pod's own
 #define UPCALL_FOLLOWER 2 // see flow_handover.h
 #define UPCALL_AWAITED 4 // the follower is counted in `followers_queued`
+#define UPCALL_REINJECTED 8 // the port is the ingress interface (admission.h)
 
 static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 {
@@ -44,6 +45,19 @@ static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 
 	return mac->prefix[0] == prefix[0] && mac->prefix[1] == prefix[1] &&
 	       mac->prefix[2] == prefix[2];
+}
+
+// Returns whether a worker has reinjected the frame, and then restores a pod's source MAC. A sender
+// that imitates such a frame only skips the workers.
+static __always_inline bool accept_reinjected(struct ethhdr *eth, const struct device_entry *dev)
+{
+	const struct upcall_mac *mac = (void *)eth->h_source;
+
+	if (mac->flags != UPCALL_REINJECTED || !is_upcall_mac(mac) || !dev->has_fast_path)
+		return false;
+	if (dev->port_id != UNDERLAY_PORT)
+		copy_mac(eth->h_source, dev->mac);
+	return true;
 }
 
 struct upcall_entry {

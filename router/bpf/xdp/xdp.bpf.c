@@ -176,7 +176,7 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 	}
 	if (admission < ADMIT_PLAIN)
 		return XDP_PASS;
-	if (capture_enabled()) {
+	if (admission != ADMIT_REINJECT && capture_enabled()) {
 		trace_begin_xdp(ctx, point);
 		trace_set_accountable(true);
 		trace_finish(HANDLER_WORKERS);
@@ -185,7 +185,7 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 		return XDP_DROP;
 	if (admission != ADMIT_PLAIN && !push_admission_header(ctx, admission))
 		return to_xdp_action(drop(OUTCOME_MALFORMED));
-	return to_xdp_action(redirected());
+	return admission == ADMIT_REINJECT ? XDP_REDIRECT : to_xdp_action(redirected());
 }
 
 // The last time that a flow bucket had a packet redirected to a socket on the underlay's queues.
@@ -334,6 +334,8 @@ int viaduct_underlay(struct xdp_md *ctx)
 	// A VLAN on this interface is another network.
 	if (dev && has_offloaded_vlan_tag(ctx, dev))
 		return to_xdp_action(pass());
+	if (dev && accept_reinjected(view.data, dev))
+		return XDP_PASS;
 	begin_packet();
 	if (dev && !dev->xdp_decap && !is_for_other_host(view.data, dev) && load_from_underlay(ctx))
 		action = redirect_known_flow(ctx, dev, TRACE_UNDERLAY);
@@ -353,6 +355,8 @@ int viaduct_pod(struct xdp_md *ctx)
 
 	if (!dev)
 		return to_xdp_action(pass());
+	if (view.data + ETH_HLEN <= view.end && accept_reinjected(view.data, dev))
+		return XDP_PASS;
 	begin_packet();
 	is_tagged = has_offloaded_vlan_tag(ctx, dev);
 	if (!is_tagged && load_from_pod(ctx, dev->port_id))

@@ -23,6 +23,8 @@ pub(crate) enum Admission {
     Dnat,
     /// They do, and it is a backend's reply.
     ReverseNat,
+    /// The kernel has to see the packet, after those that are queued ahead of it.
+    Reinject,
 }
 
 impl Admission {
@@ -34,7 +36,7 @@ impl Admission {
             return None;
         };
         frame.pull(HEADER_LEN)?;
-        let all = [Self::Allowed, Self::Dnat, Self::ReverseNat];
+        let all = [Self::Allowed, Self::Dnat, Self::ReverseNat, Self::Reinject];
         all.get(usize::from(nat)).copied()
     }
 
@@ -64,6 +66,7 @@ impl<S: IngressSide> Pipeline<'_, S> {
             Admission::Allowed => Some(self.forward(frame, prefetched)),
             Admission::Dnat => self.forward_request(frame),
             Admission::ReverseNat => self.forward_reply(frame, prefetched),
+            Admission::Reinject => None,
         };
         self.set_admitted(false);
         match verdict.unwrap_or(DropReason::Malformed.into()) {
@@ -75,6 +78,14 @@ impl<S: IngressSide> Pipeline<'_, S> {
         }
     }
 
+    /// Finishes the checksum of a frame that is NATed or reinjected.
+    pub(crate) fn finish_checksum(&mut self, frame: &mut Frame<'_>) -> Option<()> {
+        let ip = frame.packet().get_mut(ethernet::HEADER_LEN..)?;
+        let packet = parse_ip(ip).ok()?;
+        finish_checksum(self.state, ip.get_mut(..packet.len)?, &packet);
+        Some(())
+    }
+
     fn set_admitted(&mut self, is_admitted: bool) {
         self.state.is_admitted = is_admitted;
         self.state.flows.set_admitted(is_admitted);
@@ -83,9 +94,8 @@ impl<S: IngressSide> Pipeline<'_, S> {
 
     fn forward_request(&mut self, frame: &mut Frame<'_>) -> Option<Verdict> {
         let (addresses, ports) = nat_tuple(frame)?;
+        self.finish_checksum(frame)?;
         let ip = frame.packet().get_mut(ethernet::HEADER_LEN..)?;
-        let packet = parse_ip(ip).ok()?;
-        finish_checksum(self.state, ip.get_mut(..packet.len)?, &packet);
         apply_nat(ip, &addresses, ports)?;
         let prefetched = self.prefetch(frame);
         Some(self.forward(frame, prefetched))

@@ -14,6 +14,8 @@ const OWN_MAC_FLAG: u8 = 1;
 pub(crate) const FOLLOWER_FLAG: u8 = 2;
 /// The flag of a follower that the worker has to report as sent.
 pub(crate) const AWAITED_FLAG: u8 = 4;
+/// The flag of a frame that returns to its ingress interface (`router/bpf/workers/admission.h`).
+const REINJECTED_FLAG: u8 = 8;
 
 fn source(frame: &mut [u8]) -> Option<&mut [u8; 6]> {
     frame.get_mut(6..ethernet::HEADER_LEN)?.first_chunk_mut()
@@ -41,10 +43,19 @@ pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<(PortI
 /// Encodes the port ID of the egress interface in a frame's source MAC. The tc program that
 /// receives the frame restores the real source MAC.
 pub(crate) fn encode_target_port(frame: &mut [u8], to: PortId) {
+    encode(frame, to, OWN_MAC_FLAG);
+}
+
+/// Like [`encode_target_port`], for a frame that arrives on `ingress` again.
+pub(crate) fn encode_reinjection(frame: &mut [u8], ingress: PortId) {
+    encode(frame, ingress, REINJECTED_FLAG);
+}
+
+fn encode(frame: &mut [u8], port: PortId, flags: u8) {
     if let Some(source) = source(frame) {
         let [a, b, c] = MAC_PREFIX;
-        let [high, low] = to.0.to_be_bytes();
-        *source = [a, b, c, OWN_MAC_FLAG, high, low];
+        let [high, low] = port.0.to_be_bytes();
+        *source = [a, b, c, flags, high, low];
     }
 }
 

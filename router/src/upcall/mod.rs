@@ -18,4 +18,6 @@ mod mac;
 pub(crate) use self::link::{
     UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, max_frame_len,
 };
-pub(crate) use self::mac::{AWAITED_FLAG, FOLLOWER_FLAG, decode_source_port, encode_target_port};
+pub(crate) use self::mac::{
+    AWAITED_FLAG, FOLLOWER_FLAG, decode_source_port, encode_reinjection, encode_target_port,
+};

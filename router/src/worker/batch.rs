@@ -7,7 +7,9 @@ use super::exceptions::{DeferredWork, ExceptionQueue};
 use super::io::{ReceivedPacket, WorkerIo};
 use crate::drop_reason::DropReason;
 use crate::flow_cache::IngressSide;
-use crate::forward::{Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline, underlay_pipeline};
+use crate::forward::{
+    Admission, Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline, underlay_pipeline,
+};
 use crate::tick::Tick;
 
 /// The parts of a worker that are borrowed to forward one queue's packets.
@@ -83,6 +85,12 @@ fn forward_all<S: IngressSide>(
     }
     let (received, mut exceptions) = (count.min(ahead.len()), 0usize);
     for (mut next, prefetched) in ahead.drain(..received) {
+        if next.admission == Some(Admission::Reinject) {
+            io.edit(&mut next.packet, |frame| pipeline.finish_checksum(frame));
+            io.reinject(next.ingress, next.packet);
+            exceptions = exceptions.saturating_add(1);
+            continue;
+        }
         let verdict = io.edit(&mut next.packet, |frame| match next.admission {
             None => pipeline.forward(frame, prefetched),
             Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),

@@ -93,7 +93,9 @@ impl WorkerIo {
         }
         let mut packet = self.take(link, queue)?;
         let admission = self.edit(&mut packet, Admission::pull).flatten();
-        self.count_received(ingress, &packet);
+        if admission != Some(Admission::Reinject) {
+            self.count_received(ingress, &packet);
+        }
         Some(ReceivedPacket {
             packet,
             ingress,
@@ -111,7 +113,9 @@ impl WorkerIo {
                 upcall::decode_source_port(frame.packet(), table)
             });
             let (ingress, flags) = source.flatten().unwrap_or((self.upcall_port, 0));
-            self.count_received(ingress, &packet);
+            if admission != Some(Admission::Reinject) {
+                self.count_received(ingress, &packet);
+            }
             let is_follower = flags & upcall::FOLLOWER_FLAG != 0;
             let admission = admission.or(is_follower.then_some(Admission::Allowed));
             let received = ReceivedPacket {

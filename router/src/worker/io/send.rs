@@ -141,6 +141,31 @@ impl WorkerIo {
         Ok(())
     }
 
+    /// Returns a packet to the tc programs of its ingress interface, which count it. It follows
+    /// all queued packets, and precedes all later ones.
+    #[cold]
+    pub(in crate::worker) fn reinject(&mut self, ingress: PortId, mut packet: UmemPacket) {
+        self.flush();
+        let (owner, area) = (self.upcall_port, &self.area);
+        let link = self.link_index(owner).and_then(|at| self.links.get_mut(at));
+        let descriptors = multi_buffer::descriptors(area, packet.len);
+        let mut queued = None;
+        if let Some(xsk) = link.and_then(|it| it.queues.first_mut())
+            && xsk.has_room(descriptors)
+        {
+            queued = area.edit(&mut packet, |frame| {
+                upcall::encode_reinjection(frame.packet(), ingress);
+                multi_buffer::scatter(xsk, area, &mut self.pool, owner, frame.packet())
+            });
+        }
+        if let Err(reason) = queued.unwrap_or(Err(DropReason::TxRingFull)) {
+            self.count_received(ingress, &packet);
+            self.count_drop(ingress, reason, &mut packet);
+        }
+        self.release(packet);
+        self.flush();
+    }
+
     #[inline]
     pub(super) fn count_sent(&self, to: PortId, len: u32) {
         if let Some(c) = self.counters(to) {
