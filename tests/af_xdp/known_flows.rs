@@ -3,9 +3,10 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use serde_json::json;
 use viaduct_api::flows::Flows;
 
-use super::rig::bind;
+use super::rig::{bind, by_workers, setup};
 use crate::common::{AgentSetup, TestAttachMode, Topology, TopologyBuilder, decode, wait_for};
 
 const PORT: u16 = 9000;
@@ -47,6 +48,30 @@ fn assert_counted_once(mode: TestAttachMode) {
             });
         }
     }
+}
+
+/// A bridge in the pod moves the tag to the `sk_buff`, where generic XDP cannot read it.
+#[test]
+fn a_vlan_tag_in_a_known_flow_is_detected() {
+    let names = [(1, "client"), (1, "near")];
+    let cluster = TopologyBuilder::<1>::new().start_with_cni(names, &setup(), |_| json!({}));
+    let ([client, near], [agent]) = (&cluster.pods, &cluster.agents);
+    let (pod, from, to) = (&client.namespace, client.v4(), near.v4());
+    let (own, gateway) = (pod.mac("eth0"), agent.namespace.mac(&client.interface));
+    pod.ip(&[
+        "link add br0 up type bridge",
+        "link add x0 up type veth peer name x1",
+        "link set x1 master br0 up",
+        "link set eth0 master br0",
+    ]);
+    let _receiver = near.namespace.listen_udp(&[&to]);
+    let send = |kind| pod.forge(&format!("varied {kind} x0 {own} {gateway} {from} {to} x"));
+    wait_for("the workers to forward the flow", || {
+        send("plain");
+        by_workers(agent) > 0
+    });
+    send("vlan");
+    wait_for("the drop", || agent.status().bpf_verdicts.vlan_tagged == 1);
 }
 
 #[test]

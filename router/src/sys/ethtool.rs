@@ -133,6 +133,39 @@ pub(crate) fn always_strips_vlan_tags(interface: &str) -> bool {
     })
 }
 
+/// Makes a device write VLAN tags into the frames that it sends. Generic XDP at a veth's other end
+/// cannot see an offloaded tag.
+///
+/// # Errors
+/// Returns the ioctl's error.
+pub fn disable_tx_vlan_offload(interface: &str) -> io::Result<()> {
+    const ETHTOOL_GSTRINGS: u32 = 0x1b;
+    const ETHTOOL_SFEATURES: u32 = 0x3b;
+    const ETH_SS_FEATURES: u32 = 4;
+    const NAMES: [&[u8]; 2] = [b"tx-vlan-hw-insert\0", b"tx-vlan-stag-hw-insert\0"];
+    const MAX_FEATURES: usize = 256;
+    /// `struct ethtool_gstrings` or `struct ethtool_sfeatures`: a header and an array.
+    #[repr(C)]
+    struct Command<H, T>(H, [T; MAX_FEATURES]);
+    // The features' bits differ between kernels.
+    let query = Command(
+        [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, 0],
+        [[0u8; 32]; MAX_FEATURES],
+    );
+    // SAFETY: the kernel writes one name for each bit of `netdev_features_t`, which has 64.
+    let Command([.., count], names) = unsafe { ethtool(interface, query) }?;
+    let mut change = Command(
+        [ETHTOOL_SFEATURES, count.div_ceil(32)],
+        [[0u32; 2]; MAX_FEATURES],
+    );
+    for (bit, name) in names.iter().enumerate() {
+        let [mask, _value] = &mut change.1[bit / 32];
+        *mask |= u32::from(NAMES.iter().any(|it| name.starts_with(it))) << (bit % 32);
+    }
+    // SAFETY: the kernel reads as many blocks as the header says.
+    unsafe { ethtool(interface, change) }.map(drop)
+}
+
 /// Turns an offload on or off, like `ethtool -K`. Returns whether the offload was on before the
 /// call. An unsupported offload counts as off.
 pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Result<bool> {

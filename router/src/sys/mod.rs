@@ -18,7 +18,7 @@ pub(crate) use self::epoll::Sleeper;
 pub(crate) use self::ethtool::{
     Channels, Offload, always_strips_vlan_tags, channels, is_veth, set_offload,
 };
-pub use self::ethtool::{DeviceDriverInfo, device_driver_info};
+pub use self::ethtool::{DeviceDriverInfo, device_driver_info, disable_tx_vlan_offload};
 pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};
 pub use self::memory::trim_heap;
 pub(crate) use self::memory::zeroed_on_demand;

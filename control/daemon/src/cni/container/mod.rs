@@ -84,7 +84,12 @@ pub(super) async fn connect(
     namespace: OwnedFd,
 ) -> Result<Vec<ContainerRoute>, ContainerError> {
     run_in_netns(namespace, async move |ends| {
-        interface::create(&ends, &endpoint, &veth).await
+        let routes = interface::create(&ends, &endpoint, &veth).await?;
+        // Any pod can move to AF_XDP mode while it runs.
+        if let Err(error) = viaduct_router::disable_tx_vlan_offload(&veth.name) {
+            tracing::warn!(%error, "cannot turn off a new pod's VLAN offload");
+        }
+        Ok(routes)
     })
     .await
 }
