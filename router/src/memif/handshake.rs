@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::leases::Leases;
 use super::message::Message;
 use super::region::Region;
 use super::ring::{COOKIE, MAX_LOG2_SIZE, Ring};
@@ -13,6 +14,8 @@ const MAX_REGIONS: u16 = 8;
 const MAX_RINGS: u16 = 16;
 /// One connection may use this fraction of the node's budget.
 const BUDGET_SHARES: u64 = 4;
+/// One connection's lease tables may use this fraction of the free budget.
+const LEASE_SHARES: u64 = 8;
 
 pub(super) const HELLO: Message = Message::Hello {
     max_region: MAX_REGIONS - 1,
@@ -30,17 +33,19 @@ impl Disconnect {
     }
 }
 
-/// The bytes of all clients' regions. The agent is charged for each page that it touches first.
+/// The bytes of all clients' regions and lease tables. The agent is charged for each shared page
+/// that it touches first.
 #[derive(Debug)]
 pub(super) struct Budget {
     pub(super) limit: u64,
     pub(super) used: AtomicU64,
 }
 
-/// One connection's state. It holds the regions' part of the budget until it is dropped.
+/// One connection's state. It holds its part of the budget until it is dropped.
 pub(super) struct Handshake<'a> {
     budget: &'a Budget,
     pub(super) region_bytes: u64,
+    lease_bytes: u64,
     pub(super) client: Option<String>,
     regions: Vec<Region>,
     /// The regions, once a ring has been added.
@@ -54,6 +59,7 @@ impl<'a> Handshake<'a> {
         Self {
             budget,
             region_bytes: 0,
+            lease_bytes: 0,
             client: None,
             regions: Vec::new(),
             shared: None,
@@ -133,6 +139,17 @@ impl<'a> Handshake<'a> {
         Ok(false)
     }
 
+    /// Charges the budget for `tables` lease tables, and returns the number of slots in each.
+    pub(super) fn reserve_leases(&mut self, tables: usize) -> u16 {
+        let (Budget { limit, used }, tables, mut slots) = (self.budget, tables as u64, 0);
+        let _ = used.fetch_update(Relaxed, Relaxed, |it| {
+            slots = Leases::slots_within((limit - it) / LEASE_SHARES / tables);
+            self.lease_bytes = tables * u64::from(slots) * Leases::SLOT_BYTES;
+            Some(it + self.lease_bytes)
+        });
+        slots
+    }
+
     fn add_region(&mut self, index: u16, size: u64, file: &OwnedFd) -> Result<(), Disconnect> {
         if index >= MAX_REGIONS || usize::from(index) != self.regions.len() {
             return Err(Disconnect::new(
@@ -147,10 +164,16 @@ impl<'a> Handshake<'a> {
                 "the regions exceed a quarter of memif.memory_mb",
             ));
         }
+        // A client leaves as much as it takes, so a few large ones cannot shut out the small ones.
         used.fetch_update(Relaxed, Relaxed, |it| {
-            Some(it + size).filter(|it| it <= limit)
+            Some(it + size).filter(|it| it + self.region_bytes + size <= *limit)
         })
-        .map_err(|_| Disconnect::new("over-budget", "the node's memif.memory_mb is used up"))?;
+        .map_err(|_| {
+            Disconnect::new(
+                "over-budget",
+                "the regions exceed half of the free memif.memory_mb",
+            )
+        })?;
         self.region_bytes += size;
         let region = Region::map(file.as_fd(), size);
         self.regions
@@ -166,6 +189,8 @@ impl Drop for Handshake<'_> {
             .unwrap_or_default()
             .iter()
             .for_each(Region::discard);
-        self.budget.used.fetch_sub(self.region_bytes, Relaxed);
+        self.budget
+            .used
+            .fetch_sub(self.region_bytes + self.lease_bytes, Relaxed);
     }
 }

@@ -31,7 +31,7 @@ use crate::xsk::{CACHE_LINE, prefetch};
 
 /// The most flows. Further ones take the ordinary path.
 const SLOTS: u16 = 32_768;
-const SETS: usize = 8192;
+const SLOTS_PER_SET: usize = 4;
 /// Times are in units of 2^20 ns, about a millisecond.
 const TIME_SHIFT: u32 = 20;
 /// The shortest lease. Up to 255 is added, to spread the renewals.
@@ -143,11 +143,6 @@ const fn time(tick: Tick) -> u32 {
     (tick.0 >> TIME_SHIFT) as u32
 }
 
-#[inline]
-fn set_and_tag(hash: u32) -> (usize, u8) {
-    (hash as usize % SETS, ((hash >> 24) as u8).max(1))
-}
-
 /// Returns the pod's frame, and its VNI if it is tunnelled. The pipeline validates outer headers.
 #[inline]
 fn inner_frame<S: IngressSide>(frame: &[u8]) -> Option<(&[u8], u32)> {
@@ -159,15 +154,25 @@ fn inner_frame<S: IngressSide>(frame: &[u8]) -> Option<(&[u8], u32)> {
 }
 
 impl Leases {
-    pub(super) fn new(program: Arc<LeaseProgram>, pod: &MemifPort) -> Self {
+    /// The memory of one slot, with its part of the index and of the free list.
+    pub(super) const SLOT_BYTES: u64 =
+        (size_of::<Lease>() + size_of::<Set>() / SLOTS_PER_SET + size_of::<u16>()) as u64;
+
+    /// Returns the slots of the largest table that fits in `bytes`: a power of two, or 0.
+    pub(super) fn slots_within(bytes: u64) -> u16 {
+        let slots = (bytes / Self::SLOT_BYTES).min(SLOTS.into());
+        slots.checked_ilog2().map_or(0, |it| 1 << it)
+    }
+
+    pub(super) fn new(program: Arc<LeaseProgram>, pod: &MemifPort, slots: u16) -> Self {
         let random = RandomState::new();
         Self {
             program,
             port: pod.port,
             ifindex: pod.ifindex,
-            sets: sys::zeroed_on_demand(SETS),
-            slots: sys::zeroed_on_demand(SLOTS.into()),
-            free: (0..SLOTS).rev().collect(),
+            sets: sys::zeroed_on_demand(usize::from(slots) / SLOTS_PER_SET),
+            slots: sys::zeroed_on_demand(slots.into()),
+            free: (0..slots).rev().collect(),
             touched: 0,
             seeds: [0, 1, 2, 3].map(|n: u8| random.hash_one(n)),
             now: 0,
@@ -219,6 +224,12 @@ impl Leases {
     }
 
     #[inline]
+    fn set_and_tag(&self, hash: u32) -> (usize, u8) {
+        let mask = self.sets.len().wrapping_sub(1);
+        (hash as usize & mask, ((hash >> 24) as u8).max(1))
+    }
+
+    #[inline]
     fn hash_ipv4<S: IngressSide>(&self, frame: &[u8]) -> Option<u32> {
         hash_frame::<S>(frame, [self.seeds[0], self.seeds[1]])
     }
@@ -226,7 +237,7 @@ impl Leases {
     /// Returns the slot that probably has a frame's shortcut, and prefetches it.
     #[inline]
     pub(crate) fn look_up<S: IngressSide>(&self, frame: &[u8]) -> Option<u16> {
-        let (set, tag) = set_and_tag(self.hash_ipv4::<S>(frame)?);
+        let (set, tag) = self.set_and_tag(self.hash_ipv4::<S>(frame)?);
         let set = self.sets.get(set)?;
         let slot = *set.slots.get(first_match(set.tags, tag)? as usize)?;
         let lease = self.slots.as_ptr().wrapping_add(slot.into()).cast::<u8>();
@@ -321,7 +332,7 @@ impl Leases {
 
     #[inline]
     fn find(&self, hash: u32, flow: &FlowId) -> Option<u16> {
-        let (set, tag) = set_and_tag(hash);
+        let (set, tag) = self.set_and_tag(hash);
         let Set { tags, slots } = self.sets.get(set)?;
         let has_flow = |slot: u16| {
             self.slots
@@ -333,7 +344,7 @@ impl Leases {
     }
 
     fn insert(&mut self, hash: u32, flow: &FlowId) -> Option<u16> {
-        let (set, tag) = set_and_tag(hash);
+        let (set, tag) = self.set_and_tag(hash);
         let Set { tags, slots } = *self.sets.get(set)?;
         if !tags.contains(&0) {
             self.free(*slots.get(self.requests % WAYS)?);
@@ -400,7 +411,8 @@ impl Leases {
         if packets > 0 {
             self.request(slot, 0);
         }
-        let Set { tags, slots } = self.sets.get_mut(set_and_tag(hash).0)?;
+        let (set, _) = self.set_and_tag(hash);
+        let Set { tags, slots } = self.sets.get_mut(set)?;
         (tags.iter_mut().zip(slots))
             .filter(|it| *it.1 == slot)
             .for_each(|it| *it.0 = 0);

@@ -19,6 +19,7 @@ mod neighbour;
 mod ordinary_path;
 mod port;
 mod region;
+mod reserved_ports;
 mod ring;
 mod server;
 #[cfg(test)]

@@ -5,29 +5,22 @@
 //! runs on a thread in that namespace.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::ops::RangeInclusive;
+use std::io;
 use std::os::fd::AsFd;
-use std::path::Path;
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
-use rustix::fs::{Mode, OFlags, openat};
 
 use super::port::{MemifPort, PortState};
 use crate::bpf::load_memif_steering;
 use crate::clsact::{self, TcDirection, TcFilter};
 use crate::netlink::link;
-use crate::sys;
 use crate::tun::open_queue;
 use crate::upcall::bring_up;
 
 const TAP_NAME: &str = "viaduct-memif";
 const FILTER_OWNER: &str = "memif";
-const RESERVED_PORTS: &str = "sys/net/ipv4/ip_local_reserved_ports";
 const QUEUE_LEN: u32 = 4096;
-/// The ephemeral ports that the pod's sockets keep in any case.
-const MIN_EPHEMERAL_PORTS: usize = 1024;
 
 /// Returns the index of the pod's end of its veth.
 pub(super) fn find_interface(pod: &MemifPort) -> io::Result<u32> {
@@ -36,46 +29,6 @@ pub(super) fn find_interface(pod: &MemifPort) -> io::Result<u32> {
         .filter(|it| it.addr() == Some(pod.mac.0))
         .find_map(|it| it.ifindex().try_into().ok());
     found.ok_or_else(|| io::Error::other(format!("it has no interface with the MAC {}", pod.mac)))
-}
-
-/// Keeps the kernel from picking the client's ports as source ports, whose replies it would miss.
-pub(super) fn reserve_ports(pod: &MemifPort) -> io::Result<()> {
-    let read_ranges = |path: &str| {
-        // The kernel returns a sysctl's value only to the first read.
-        let mut text = vec![0; 65_536];
-        let len = File::open(Path::new("/proc").join(path))?.read(&mut text)?;
-        let text = String::from_utf8_lossy(&text[..len]);
-        let ranges = text.trim().split(',').filter_map(|range| {
-            let (first, last) = range.split_once(['-', '\t']).unwrap_or((range, range));
-            Some(first.parse::<u16>().ok()?..=last.parse().ok()?)
-        });
-        io::Result::Ok(ranges.collect::<Vec<_>>())
-    };
-    let ephemeral = read_ranges("sys/net/ipv4/ip_local_port_range")?;
-    let count_free = |reserved: &[RangeInclusive<u16>]| {
-        let ports = ephemeral.iter().cloned().flatten();
-        ports
-            .filter(|port| !reserved.iter().any(|it| it.contains(port)))
-            .count()
-    };
-    let before = read_ranges(RESERVED_PORTS)?;
-    let after = [&before[..], &pod.tcp, &pod.udp].concat();
-    if !(MIN_EPHEMERAL_PORTS..count_free(&before)).contains(&count_free(&after)) {
-        return Ok(());
-    }
-    // A container's /proc/sys is read-only, and a mount of the host's shows the host's namespace.
-    let proc = sys::mount_detached(c"proc").or_else(|_| File::open("/proc").map(Into::into))?;
-    let file = openat(
-        &proc,
-        RESERVED_PORTS,
-        OFlags::WRONLY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
-    let list: Vec<_> = after
-        .iter()
-        .map(|it| format!("{}-{}", it.start(), it.end()))
-        .collect();
-    File::from(file).write_all(list.join(",").as_bytes())
 }
 
 /// The steering to a TAP device. That lasts until its last queue is closed.

@@ -70,6 +70,8 @@ pub(crate) struct PortState {
     /// One bit for each TCP port, and then for each UDP port.
     pub(super) port_bits: Vec<u8>,
     pub(super) is_removed: AtomicBool,
+    /// Whether the pod has lost or changed the port. An agent that exits only removes it.
+    pub(super) is_withdrawn: AtomicBool,
     pub(crate) rx_packets: AtomicU64,
     pub(super) rx_ordinary: AtomicU64,
     pub(super) tx_packets: AtomicU64,
@@ -90,6 +92,7 @@ impl PortState {
             config,
             port_bits,
             is_removed: false.into(),
+            is_withdrawn: false.into(),
             rx_packets: 0.into(),
             rx_ordinary: 0.into(),
             tx_packets: 0.into(),

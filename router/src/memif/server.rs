@@ -26,6 +26,7 @@ use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender};
 use super::message::Message;
 use super::ordinary_path::{self, OrdinaryPath};
 use super::port::{MemifPort, MemifStatus, PortState};
+use super::reserved_ports::ReservedPorts;
 use crate::bpf::LeaseProgram;
 use crate::netns::on_temporary_thread;
 
@@ -89,8 +90,11 @@ impl MemifServer {
     }
 
     pub(crate) fn set_ports(&mut self, wanted: Vec<MemifPort>) {
-        self.ports
-            .retain(|_, it| it.stop.is_some() && wanted.contains(&it.state.config));
+        self.ports.retain(|_, it| {
+            let is_wanted = wanted.contains(&it.state.config);
+            it.state.is_withdrawn.store(!is_wanted, Relaxed);
+            it.stop.is_some() && is_wanted
+        });
         for config in wanted {
             self.ports.entry(config.port).or_insert_with(|| {
                 let state = Arc::new(PortState::new(config));
@@ -120,6 +124,7 @@ struct Listener {
     interface: u32,
     interrupter: Arc<Interrupter>,
     programs: Vec<Arc<LeaseProgram>>,
+    reserved: ReservedPorts,
 }
 
 /// A file in a worker's epoll set. Closing it would not remove it, because the client has it too.
@@ -213,11 +218,11 @@ impl PortThread {
         socket.listen(8)?;
         ordinary_path::remove_stale_filter(interface)?;
         let failed = |doing| move |e| io::Error::other(format!("cannot {doing}: {e}"));
-        ordinary_path::reserve_ports(pod)
-            .map_err(failed("set net.ipv4.ip_local_reserved_ports"))?;
         let interrupter = Interrupter::new()
             .map_err(failed("set up AIO (see fs.aio-max-nr)"))?
             .into();
+        let reserved =
+            ReservedPorts::reserve(pod).map_err(failed("set net.ipv4.ip_local_reserved_ports"))?;
         self.port.lock().error = None;
         self.port.lock().listening = true;
         Ok(Listener {
@@ -225,6 +230,7 @@ impl PortThread {
             interface,
             interrupter,
             programs,
+            reserved,
         })
     }
 
@@ -259,6 +265,10 @@ impl PortThread {
                 Err(end) => end,
             };
             self.disconnect(client, end);
+        }
+        // The port's next thread waits for the socket, so it reserves its ports after this.
+        if self.port.is_withdrawn.load(Relaxed) {
+            listener.reserved.release()?;
         }
         Ok(())
     }
@@ -351,12 +361,18 @@ impl PortThread {
         let senders = tx_workers.len().min(workers);
         let (path, taps) = OrdinaryPath::open(&self.port, listener.interface, senders)?;
         let taps: Vec<_> = taps.into_iter().map(Arc::new).collect();
+        let receivers = rx_workers.len().min(workers);
+        let slots = handshake.reserve_leases(receivers);
         let new_link = |rank| MemifLink {
             receiver: Box::new(MemifReceiver {
                 port: Arc::clone(&self.port),
                 connection: Arc::clone(connection),
                 rings: Vec::new(),
-                leases: Leases::new(Arc::clone(&listener.programs[worker_of(rank)]), pod),
+                leases: Leases::new(
+                    Arc::clone(&listener.programs[worker_of(rank)]),
+                    pod,
+                    if rank < receivers { slots } else { 0 },
+                ),
                 tap: Arc::clone(&taps[rank % senders]),
                 pause: 0,
                 owner: owner.clone(),

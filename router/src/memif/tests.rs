@@ -120,6 +120,33 @@ proptest! {
 }
 
 #[test]
+fn large_clients_leave_room_and_pay_for_their_leases() {
+    let budget = Budget {
+        limit: 256 << 20,
+        used: 0.into(),
+    };
+    let connect = |mib: u64| {
+        let (mut handshake, size) = (Handshake::new(&budget), mib << 20);
+        handshake.client = Some(String::new());
+        let file = sealed_memory(size).unwrap().into();
+        handshake
+            .handle(Message::AddRegion { index: 0, size }, Some(file))
+            .ok()?;
+        Some(handshake)
+    };
+    let mut clients: Vec<_> = (0..4).filter_map(|_| connect(64)).collect();
+    clients.push(connect(16).expect("room for a small client"));
+    for client in &mut clients {
+        let before = budget.used.load(Relaxed);
+        assert!(client.reserve_leases(16) >= 256);
+        assert!((before + (1 << 20)..budget.limit).contains(&budget.used.load(Relaxed)));
+    }
+    drop(clients);
+    assert_eq!(budget.used.load(Relaxed), 0);
+    assert_eq!(connect(16).unwrap().reserve_leases(2), 32_768);
+}
+
+#[test]
 fn a_chain_over_the_limit_is_dropped_whole() {
     for (buffers, expected) in [(MAX_CHAIN, Some(0)), (MAX_CHAIN + 2, None)] {
         let file = memory();

@@ -21,6 +21,7 @@ fn a_port_follows_its_client_its_agent_and_its_pod() {
     check_reconnection(&mut rig);
     check_restarts(&mut rig);
     check_requests(&mut rig);
+    check_reserved_ports(&rig);
     check_lost_namespace(&mut rig);
     check_removal(&mut rig);
 }
@@ -120,6 +121,25 @@ fn check_requests(rig: &mut Rig<1>) {
         assert!(!listens(pod));
     }
     assert_server(rig, "app");
+}
+
+/// The reserved ports follow the annotation, and the pod's own stay.
+fn check_reserved_ports(rig: &Rig<1>) {
+    const SYSCTL: &str = "net.ipv4.ip_local_reserved_ports";
+    let (bed, pod) = (&rig.cluster.bed, &rig.cluster.pods[3].namespace);
+    let objects = fs::read_to_string(bed.manifests().join("pods.yaml")).unwrap();
+    let await_reserved = |ports: &str| {
+        wait_for(&format!("the reserved ports {ports}"), || {
+            pod.run(&format!("sysctl -n {SYSCTL}")).trim() == ports
+        });
+    };
+    pod.run(&format!("sysctl -w {SYSCTL}=40005"));
+    for ports in ["40000-40009", "40003-40020"] {
+        bed.request_memif("far", &format!("udp:{ports}"));
+        await_reserved(ports);
+        bed.manifest("pods.yaml", &objects);
+    }
+    await_reserved("40005");
 }
 
 /// A port must not keep a namespace alive that is deleted without a CNI call.
