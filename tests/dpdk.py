@@ -23,6 +23,8 @@ from harness import BINARIES, fail, run_confined, sandbox, soak
 
 ROOT, LOG = soak.RUN / "testpmd", soak.RUN / "testpmd.log"
 FLOWS = 32
+# The seconds from an agent's start until its memif sockets should listen.
+SOCKET_AIM = 2
 # With buffers of 256 bytes, 214 bytes of payload fill exactly one.
 SIZES = (1, 18, 213, 214, 215, 470, 471, 1000, 1421, 1422)
 
@@ -56,7 +58,15 @@ class DpdkCluster(ViaductCluster):
     def restart_agent(self, number):
         self.agents[1].send_signal(number)
         self.agents[1].wait()
+        start = time.monotonic()
         self.agents[1] = self.start_agent(self.nodes[1], self.settings)
+        while "@viaduct/memif" not in sandbox.run(*sandbox.inside(self.server, "ss", "-Hxl")):
+            if time.monotonic() > start + sandbox.STEP_TIMEOUT:
+                fail(f"the memif socket is not back after {number.name}")
+            time.sleep(0.05)
+        waited = time.monotonic() - start
+        aim = f"aim {SOCKET_AIM} s: {'met' if waited <= SOCKET_AIM else 'MISSED'}"
+        print(f"time: {self.name}: {number.name}: the socket is back {waited:.2f} s after the agent's start ({aim})")
         sandbox.wait_for("the memif socket", lambda: self.memif().get("listening"))
 
     def echo(self, sizes, timeout):
