@@ -69,7 +69,7 @@ impl Probe {
         }
     }
 
-    /// Prints the sockets at both ends of a failed flow, and the nodes' drops.
+    /// Prints a failed flow's sockets and conntrack entries, its ends' counters and the drops.
     pub(super) fn print_state(&self, cluster: &Cluster) {
         let local = self
             .flow
@@ -90,7 +90,14 @@ impl Probe {
             let sockets = cluster
                 .namespace(end)
                 .run(&format!("ss -tunioH {side} = :{port}"));
-            println!("{end:?}: {sockets}");
+            let counters = cluster.namespace(end).run("nstat -as");
+            println!("{end:?}: {sockets}{counters}");
+            for node in &cluster.topology.nodes {
+                let entries = node.namespace.run("cat /proc/net/nf_conntrack");
+                let field = format!("port={port} ");
+                let entries: Vec<_> = entries.lines().filter(|it| it.contains(&field)).collect();
+                println!("node {}: {entries:#?}", node.n);
+            }
         }
         for agent in &cluster.topology.agents {
             println!("{}", agent.command("drops").1);
