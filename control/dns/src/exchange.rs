@@ -5,12 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Instant;
 
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::OPT;
 use hickory_proto::rr::{DNSClass, RecordType};
+use nix::sys::resource::{Resource, getrlimit};
 
 use crate::counters::{Outcome, OutcomeCounters};
 use crate::encode::encode_response;
 use crate::hosts::StaticHosts;
-use crate::limits::{ClientLimiter, ClientSlot};
+use crate::limits::{ClientLimiter, ClientSlot, MAX_PENDING_QUERIES};
 use crate::lookup::{LocalNames, Lookup};
 use crate::names::ClusterRecords;
 use crate::query::{MAX_UDP_PAYLOAD, QueryResult, UpstreamQuery, dnssec_ok};
@@ -19,8 +21,9 @@ use crate::upstream::DnsForwarder;
 
 /// The maximum size of a query, in bytes.
 pub(crate) const MAX_QUERY_SIZE: usize = 4096;
-/// The limits on pending upstream queries, as `(total, per client)`.
-const UPSTREAM_QUERY_LIMITS: (usize, usize) = (2048, 512);
+/// The limit on the pending upstream queries of all clients. Each has a socket, so they also get at
+/// most half of `RLIMIT_NOFILE`.
+const MAX_UPSTREAM_QUERIES: usize = 4 * MAX_PENDING_QUERIES;
 
 /// The transport of a query, which limits the size of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,14 +70,16 @@ struct Request {
 
 impl QueryHandler {
     pub(crate) fn new(names: ClusterRecords, hosts: StaticHosts, forwarder: DnsForwarder) -> Self {
-        let (all, each) = UPSTREAM_QUERY_LIMITS;
+        let files = getrlimit(Resource::RLIMIT_NOFILE).ok();
+        let sockets = files.and_then(|(soft, _)| usize::try_from(soft / 2).ok());
+        let all = sockets.unwrap_or(usize::MAX).min(MAX_UPSTREAM_QUERIES);
         Self {
             names: RwLock::new(names),
             hosts,
             forwarder,
             counters: OutcomeCounters::default(),
             stats: Mutex::default(),
-            upstream_slots: ClientLimiter::new(all, each),
+            upstream_slots: ClientLimiter::new(all, MAX_PENDING_QUERIES),
         }
     }
 
@@ -99,7 +104,7 @@ impl QueryHandler {
             Ok(message) => message,
             Err(_) => return self.malformed(packet, received),
         };
-        let request = Request {
+        let mut request = Request {
             message,
             transport,
             received,
@@ -124,9 +129,10 @@ impl QueryHandler {
         if let Some(result) = self.advance(&mut lookup, None) {
             return self.reply(&request, &result);
         }
-        let Some(slot) = self.upstream_slots.try_acquire(client) else {
+        let Some(slot) = self.upstream_slots.try_acquire_share(client) else {
             return self.reply(&request, &QueryResult::failure(Outcome::TooManyQuestions));
         };
+        request.shrink();
         QueryAction::Forward(Box::new(PendingQuery {
             request,
             lookup,
@@ -213,6 +219,15 @@ impl QueryHandler {
 }
 
 impl Request {
+    /// Frees the records and options, which the response does not need.
+    fn shrink(&mut self) {
+        let message = &mut self.message;
+        (message.answers, message.authorities, message.additionals) = Default::default();
+        if let Some(edns) = &mut message.edns {
+            *edns.options_mut() = OPT::default();
+        }
+    }
+
     fn encode(&self, result: &QueryResult) -> Option<Vec<u8>> {
         let max_size = match self.transport {
             DnsTransport::Udp => self.message.max_payload().min(MAX_UDP_PAYLOAD),

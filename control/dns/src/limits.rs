@@ -4,6 +4,9 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+/// The limit on one client's pending queries, in the server and in the proxy.
+pub(crate) const MAX_PENDING_QUERIES: usize = 4096;
+
 /// A concurrency limiter with a total limit and a limit per client IP.
 #[derive(Debug)]
 pub(crate) struct ClientLimiter {
@@ -31,9 +34,24 @@ impl ClientLimiter {
 
     /// Takes a slot for `client`, or returns `None` if either limit is reached.
     pub(crate) fn try_acquire(self: &Arc<Self>, client: IpAddr) -> Option<ClientSlot> {
+        self.acquire_if(client, |_, free| free > 0)
+    }
+
+    /// Like [`Self::try_acquire`], but only while `client` holds fewer slots than are free. Busy
+    /// clients thus converge on equal shares, and leave one share to all others.
+    pub(crate) fn try_acquire_share(self: &Arc<Self>, client: IpAddr) -> Option<ClientSlot> {
+        self.acquire_if(client, |own, free| own < free)
+    }
+
+    fn acquire_if(
+        self: &Arc<Self>,
+        client: IpAddr,
+        fits: fn(usize, usize) -> bool,
+    ) -> Option<ClientSlot> {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let own = taken.get(&client).copied().unwrap_or(0);
-        if own >= self.max_per_client || taken.values().sum::<usize>() >= self.max_total {
+        let free = self.max_total - taken.values().sum::<usize>();
+        if own >= self.max_per_client || !fits(own, free) {
             return None;
         }
         taken.insert(client, own + 1);
@@ -63,6 +81,15 @@ impl Drop for ClientSlot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn busy_clients_leave_a_share() {
+        let limiter = ClientLimiter::new(110, 50);
+        let acquire = |last: u8| limiter.try_acquire_share([10, 0, 0, last].into());
+        let busy: Vec<_> = (0..200).filter_map(|n| acquire(n % 10)).collect();
+        assert_eq!(busy.len(), 100);
+        assert!(acquire(10).is_some());
+    }
 
     #[test]
     fn slots_are_limited_and_released_on_drop() {

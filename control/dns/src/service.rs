@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::TcpStream;
 
 use crate::exchange::{DnsTransport, QueryAction};
 use crate::limits::ClientSlot;
@@ -34,9 +34,6 @@ pub(crate) trait DnsService: Send + Sync + 'static {
     ) -> impl Future<Output = Option<TcpStream>> + Send {
         std::future::ready(Some(stream))
     }
-
-    /// Sets the options of a socket that receives queries.
-    fn configure(&self, _socket: &UdpSocket) {}
 
     /// Counts a TCP connection whose client was idle, or did not read.
     fn on_timeout(&self) {}

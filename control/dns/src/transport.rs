@@ -173,8 +173,10 @@ async fn receive(
     id: u16,
     query: &UpstreamQuery,
 ) -> io::Result<(Received, usize)> {
-    let mut buffer = vec![0; RECEIVE_BUFFER];
     loop {
+        // A waiting query holds no buffer.
+        socket.peek_from(&mut [0]).await?;
+        let mut buffer = vec![0; RECEIVE_BUFFER];
         let size = socket.recv(&mut buffer).await?;
         match parse_response(&buffer[..size], id, &query.question) {
             Received::Unrelated => {}

@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
@@ -23,10 +24,12 @@ const BUSY_QUERIES: usize = 200;
 const WINDOW: Duration = Duration::from_secs(1);
 const MAX_CLIENT_SOCKETS: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The room for a burst of all of a pod's pending queries or their responses, in bytes.
+const RECEIVE_BUFFER: usize = 4 << 20;
 
 /// Serves `socket` until it fails.
 pub(crate) async fn serve(service: &Arc<impl DnsService>, socket: UdpSocket) -> io::Error {
-    service.configure(&socket);
+    enlarge_buffer(&socket);
     let (shared, mut buffer) = (Arc::new(socket), [0; MAX_QUERY_SIZE]);
     let (mut queries, mut since) = (HashMap::<IpAddr, usize>::new(), Instant::now());
     let mut busy = JoinSet::new();
@@ -44,7 +47,7 @@ pub(crate) async fn serve(service: &Arc<impl DnsService>, socket: UdpSocket) -> 
         if *count == BUSY_QUERIES && busy.len() < MAX_CLIENT_SOCKETS {
             match client_socket(&shared, client.ip()) {
                 Ok(own) => {
-                    service.configure(&own);
+                    enlarge_buffer(&own);
                     busy.spawn(serve_client(Arc::clone(service), own, Arc::clone(&shared)));
                 }
                 Err(error) => tracing::debug!(%client, "cannot open a DNS socket: {error}"),
@@ -52,6 +55,12 @@ pub(crate) async fn serve(service: &Arc<impl DnsService>, socket: UdpSocket) -> 
         }
         respond(service, &shared, &buffer[..length], client);
     }
+}
+
+pub(crate) fn enlarge_buffer(socket: &UdpSocket) {
+    // In a user namespace, `net.core.rmem_max` is the limit.
+    let _ = set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER)
+        .or_else(|_| set_socket_recv_buffer_size(socket, RECEIVE_BUFFER));
 }
 
 fn client_socket(shared: &UdpSocket, client: IpAddr) -> io::Result<UdpSocket> {

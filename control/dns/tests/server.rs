@@ -16,7 +16,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use client::{TIMEOUT, address, name, query_tcp, query_udp, request, serve, try_query_udp, until};
 use common::SHOP;
 use hickory_proto::op::{Edns, Message, ResponseCode};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rand::{RngExt, SeedableRng};
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use upstream::{queries, refusing, upstream};
 use viaduct_dns::{DnsServer, Outcome, RecordType, StubZone, Upstreams};
 
@@ -241,8 +243,48 @@ fn queries_fail_over_past_refusing_and_unresponsive_upstreams() {
     assert!(names.len() < 10, "{names:?}");
 }
 
+/// Raises `RLIMIT_NOFILE` as the agent does, and returns it.
+fn raise_file_limit() -> u64 {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("a limit");
+    hard
+}
+
+#[test]
+fn a_burst_of_4096_lookups_is_answered_and_blocks_no_other_client() {
+    // Only root may exceed `net.core.rmem_max`.
+    needs::root();
+    needs::that(raise_file_limit() >= 16_384, "16,384 open files");
+    let (at, slow) = (address(), address());
+    let held = UdpSocket::bind(slow).expect("a socket");
+    set_socket_recv_buffer_size_force(&held, 32 << 20).expect("a buffer");
+    // Each repetition extends the time that a query waits.
+    let server = serve(at, SHOP, Upstreams::Servers(vec![slow; 20]), Vec::new());
+    for count in [4097, 1] {
+        let client = UdpSocket::bind(address()).expect("a socket");
+        for n in 0..count {
+            let query = request(&format!("n{n}.of{count}.example."), RecordType::A);
+            (client.send_to(&query.to_vec().expect("a query"), at)).expect("sent");
+        }
+    }
+    let refused = || count(&server, Outcome::TooManyQuestions);
+    until("the limit", || refused() > 0);
+    held.set_nonblocking(true).expect("a socket");
+    until("the responses", || {
+        let mut packet = [0; 512];
+        while let Ok((length, sender)) = held.recv_from(&mut packet) {
+            // A recursive server's NXDOMAIN.
+            packet[2..4].copy_from_slice(&[0x81, 0x83]);
+            held.send_to(&packet[..length], sender).expect("sent");
+        }
+        assert_eq!(refused(), 1);
+        count(&server, Outcome::Forwarded) == 4097
+    });
+}
+
 #[test]
 fn pending_upstream_queries_are_limited_per_client() {
+    raise_file_limit();
     let (at, silent) = (address(), address());
     let _silent = UdpSocket::bind(silent).expect("a socket");
     let server = serve(at, SHOP, Upstreams::Servers(vec![silent]), Vec::new());

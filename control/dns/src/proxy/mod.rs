@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -26,14 +26,13 @@ pub use self::addresses::Resolution;
 use self::relay::{Path, Relays};
 use crate::exchange::{DnsTransport, QueryAction, QueryHandler, error_response};
 use crate::framing::{read_message, write_message};
-use crate::limits::{ClientLimiter, ClientSlot};
+use crate::limits::{ClientLimiter, ClientSlot, MAX_PENDING_QUERIES};
 use crate::listener::{DnsHeartbeat, Listeners};
 use crate::server::DnsServer;
 use crate::service::{DnsService, lock};
 
 /// The limits of one pod address. There is no total limit, which one tenant could use up.
 const MAX_CONNECTIONS: usize = 128;
-const MAX_PENDING_QUERIES: usize = 4096;
 /// The separate limit on queries above [`USUAL_QUERY_SIZE`] bytes, which bounds their memory.
 const MAX_LARGE_QUERIES: usize = 256;
 const USUAL_QUERY_SIZE: usize = 512;
@@ -424,10 +423,6 @@ impl DnsService for Proxy {
             return None;
         }
         Some(stream)
-    }
-
-    fn configure(&self, socket: &UdpSocket) {
-        relay::enlarge_buffer(socket);
     }
 
     fn admit(&self, source: IpAddr) -> Option<ClientSlot> {

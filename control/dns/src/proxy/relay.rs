@@ -10,7 +10,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -21,6 +20,7 @@ use viaduct_ir::DnsProxyPlan;
 
 use crate::limits::{ClientLimiter, ClientSlot};
 use crate::service::lock;
+use crate::udp::enlarge_buffer;
 
 /// The time that a server gets to respond. The client retransmits, so the proxy does not.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,8 +28,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_SOCKETS: usize = 128;
 /// The most queries that such a socket sends.
 const QUERIES_PER_SOCKET: usize = 64;
-/// The room for a burst of all of a pod's pending queries or their responses, in bytes.
-const RECEIVE_BUFFER: usize = 4 << 20;
 
 /// A pod and a server.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -112,12 +110,6 @@ impl Relays {
         transient.insert(path, (Arc::downgrade(&relay), 1));
         Ok(relay)
     }
-}
-
-pub(super) fn enlarge_buffer(socket: &UdpSocket) {
-    // In a user namespace, `net.core.rmem_max` is the limit.
-    let _ = set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER)
-        .or_else(|_| set_socket_recv_buffer_size(socket, RECEIVE_BUFFER));
 }
 
 fn marked_socket(path: Path, kind: Type) -> io::Result<Socket> {
