@@ -73,7 +73,8 @@ fn assert_learns(pod: &Pod, servers: &[&str], first: u8) {
 fn a_filter_applies_beside_a_wider_rule_or_is_reported() {
     let mut cluster = Topology::with_kube_dns(CILIUM);
     let rules = format!(
-        "{}, {{toEntities: [cluster]}}",
+        "{}, {{toEntities: [cluster]}}, \
+         {{toPorts: [{{ports: [{{port: '1', endPort: 1024}}, {{port: '8443'}}]}}]}}",
         dns_rule(DNS_POD, "*.example.com")
     );
     write_policies(&cluster, &[&format!("egress: [{rules}]")]);
@@ -102,6 +103,21 @@ fn a_filter_applies_beside_a_wider_rule_or_is_reported() {
         cluster.agents[0].problems_text().contains(report)
     });
     app.namespace.resolve("a.example.org");
+}
+
+#[test]
+fn a_filter_that_is_lifted_for_one_server_is_reported() {
+    let cluster = Topology::with_kube_dns(CILIUM);
+    let filter = dns_rule("toEntities: [world]", "*.example.com");
+    let port = "{toCIDR: [192.0.2.50/32], toPorts: [{ports: [{port: '53'}]}]}";
+    write_policies(&cluster, &[&format!("egress: [{filter}, {port}]")]);
+    wait_for("the report", || {
+        cluster.agents[0]
+            .problems_text()
+            .contains("it may query any name")
+    });
+    let codes = ["192.0.2.50", "fd00:99::50"].map(|it| code(&cluster.pods[0], it, "a.example.org"));
+    assert_eq!(codes, [Some(0), Some(REFUSED)]);
 }
 
 #[test]

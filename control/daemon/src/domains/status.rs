@@ -85,7 +85,8 @@ fn lifted_filters(plan: &DnsProxyPlan) -> impl Iterator<Item = Problem> {
             "",
             "another rule allows the port of a DNS server for which `rules.dns` restricts names",
             "it may query any name there",
-            "remove the port from that rule, which `viaduct policy why` lists",
+            "remove the port from that rule, which `viaduct policy why` lists; in the Admin tier, \
+             use Pass",
         )
     })
 }

@@ -141,8 +141,8 @@ impl SubjectCompiler<'_> {
         all
     }
 
-    /// Appends the allow rules of NetworkPolicies and of `specs`. As in Cilium, a DNS filter yields
-    /// to a rule that lists its port, but not to a rule without ports.
+    /// Appends the allow rules of NetworkPolicies and of `specs`. A DNS filter yields to a rule
+    /// for exactly its port, as Cilium specifies ("Layer 7 Policies"), but to no wider rule.
     pub(crate) fn add_allow_rules<'r>(
         &mut self,
         rules: &mut DirectionRules,
@@ -153,14 +153,39 @@ impl SubjectCompiler<'_> {
         let filters: Vec<_> = filters
             .map(|it| (PolicyAction::Deny, it.servers.clone()))
             .collect();
-        let group = |has_ports: bool| usize::from(!has_ports && !filters.is_empty());
+        let wide = usize::from(!filters.is_empty());
         let mut allowed = [Vec::new(), Vec::new()];
+        // Returns those of a rule's ports that take precedence over the filters.
+        let exact = |ports: Option<&[RulePort]>, any_name: &[RulePort]| {
+            let mut ports = ports.filter(|_| !filters.is_empty())?.to_vec();
+            ports.retain(|it| {
+                !matches!(it.which, PortMatch::Numbers(first, last) if first < last)
+                    || any_name.contains(it)
+            });
+            (!ports.is_empty()).then_some(ports)
+        };
         for rule in standard {
-            allowed[group(rule.ports.is_some())].extend(self.standard(rule));
+            match exact(rule.ports.as_deref(), &[]) {
+                None => allowed[wide].extend(self.standard(rule)),
+                ports if ports == rule.ports => allowed[0].extend(self.standard(rule)),
+                ports => {
+                    let peers = rule.peers.clone();
+                    allowed[0].extend(self.standard(&PolicyRule { peers, ports }));
+                    allowed[1].extend(self.standard(rule));
+                }
+            }
         }
         for spec in specs {
             for rule in &spec.rules(self.direction).allow {
-                allowed[group(rule.ports.is_some())].extend(spec.own(self.cilium(rule, false)));
+                let whole = spec.own(self.cilium(rule, false));
+                match exact(rule.ports.as_deref(), &rule.dns_ports) {
+                    None => allowed[wide].extend(whole),
+                    ports if ports == rule.ports => allowed[0].extend(whole),
+                    ports => {
+                        allowed[0].extend(spec.own(self.with_ports(rule, ports.as_deref(), false)));
+                        allowed[1].extend(whole);
+                    }
+                }
             }
         }
         let [before, after] = allowed.map(|mut all: Vec<RuleMatch>| {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use viaduct_fib::DNS_CLIENT_MARKS;
 use viaduct_ir::{
     DnsAccess, DnsClient, DnsProxyPlan, DnsRule, DomainSet, PodSets, Policies, PolicyPeers,
-    Protocol,
+    Protocol, RuleMatch,
 };
 use viaduct_model::{ObjectName, Objects, Pod};
 
@@ -126,7 +126,7 @@ fn add_servers(client: &mut DnsClient, source: IpAddr, policies: &Policies, plan
     let sets = &policies.sets;
     client.has_server |= policies
         .dns_rules(source)
-        .any(|it| sample(it, sets).is_some());
+        .any(|rule| samples(rule, &rule.servers, sets).any(|it| it.0 == Protocol::Udp));
     let Some(egress) = policies
         .isolated
         .get(&source)
@@ -139,21 +139,34 @@ fn add_servers(client: &mut DnsClient, source: IpAddr, policies: &Policies, plan
             .frontends
             .iter()
             .map(|it| (it.0.protocol, it.1.address));
-        client.has_lifted_filter |= known.chain(sample(rule, sets)).any(|(protocol, server)| {
+        // Either rule may have the narrower peers.
+        let earlier = (egress.admin.iter()).chain(&egress.regular[..egress.before_dns_filters]);
+        let peers = earlier.map(|it| &it.1).chain([&rule.servers]);
+        let mut servers = known.chain(peers.flat_map(|it| samples(rule, it, sets)));
+        client.has_lifted_filter |= servers.any(|(protocol, server)| {
             rule.covers(sets, protocol, server)
                 && egress.dns_access(sets, protocol, server) == DnsAccess::All
         });
     }
 }
 
-/// Returns one of a rule's UDP servers.
-fn sample(rule: &DnsRule, sets: &PodSets) -> Option<(Protocol, SocketAddr)> {
-    let port = (rule.servers.ports.iter().flatten()).find(|it| it.protocol == Protocol::Udp)?;
-    let address = rule.servers.peers.iter().find_map(|peers| match peers {
-        PolicyPeers::All => Some(IpAddr::from([0_u8; 4])),
-        PolicyPeers::Block { prefix, .. } => Some(prefix.addr()),
-        PolicyPeers::Pods(key) => sets.get(key)?.get_min().copied(),
-        PolicyPeers::Domains(_) => None,
+/// Returns one server for each peer of `other`, on each port of `rule` that `other` has too.
+fn samples(
+    rule: &DnsRule,
+    other: &RuleMatch,
+    sets: &PodSets,
+) -> impl Iterator<Item = (Protocol, SocketAddr)> {
+    let ports = rule.servers.ports.iter().flatten().filter(move |port| {
+        (other.ports.as_ref())
+            .is_none_or(|all| all.iter().any(|it| it.numbers().contains(&port.first)))
     });
-    Some((port.protocol, SocketAddr::new(address?, port.first)))
+    ports.flat_map(move |port| {
+        let addresses = other.peers.iter().filter_map(move |peers| match peers {
+            PolicyPeers::All => Some(IpAddr::from([0_u8; 4])),
+            PolicyPeers::Block { prefix, .. } => Some(prefix.addr()),
+            PolicyPeers::Pods(key) => sets.get(key)?.get_min().copied(),
+            PolicyPeers::Domains(_) => None,
+        });
+        addresses.map(move |it| (port.protocol, SocketAddr::new(it, port.first)))
+    })
 }
