@@ -20,7 +20,7 @@ use viaduct_api::socket::{ControlReply, ControlRequest, to_json};
 use viaduct_cni::protocol::{CniError, CniRequest, code};
 use viaduct_config::EntryError;
 use viaduct_process::escape;
-use viaduct_reconciler::{DenyCounter, drop_counters};
+use viaduct_reconciler::drop_counters;
 
 use super::handlers::ControlHandler;
 use crate::explain::{self, ExplainInputs};
@@ -79,7 +79,7 @@ impl ControlHandler {
                 let counters = drop_counters().await.unwrap_or_default();
                 to_json(&report::drops(&self.view(&state), &counters))
             }
-            Request::Metrics => to_json(&self.metrics_text(&state).await),
+            Request::Metrics => to_json(&self.metrics_text().await),
             Request::Peers => {
                 let peers = self.peers(&state).await?;
                 to_json(&report::with_sessions(&self.view(&state), peers))
@@ -183,10 +183,11 @@ impl ControlHandler {
 
     /// Returns the metrics as text, for clients that cannot use the HTTP metrics endpoint. Unlike
     /// that endpoint, this method does not retain the counters of deleted pods.
-    async fn metrics_text(&self, state: &StateSnapshot) -> MetricsText {
-        let denials = policy_denials(state).await;
+    async fn metrics_text(&self) -> MetricsText {
+        // If nftables cannot be read, it cannot be written either, and the status reports that.
+        let drops = drop_counters().await.unwrap_or_default();
         let metrics = self
-            .metrics(&denials, &mut MonotonicCounters::default())
+            .metrics(&drops, &mut MonotonicCounters::default())
             .await;
         MetricsText {
             metrics: Metrics::text(&Arc::new(metrics), ExpositionFormat::Prometheus),
@@ -253,15 +254,6 @@ fn services(state: &StateSnapshot, name: Option<&str>) -> anyhow::Result<Service
          [kubernetes]",
     )?;
     Ok(report::services(services, &cluster_state.cluster, name))
-}
-
-/// Reads the counters of traffic that network policies have denied.
-async fn policy_denials(state: &StateSnapshot) -> Vec<DenyCounter> {
-    if !state.desired.config().policies {
-        return Vec::new();
-    }
-    // If nftables cannot be read, it cannot be written either, and the status reports that.
-    drop_counters().await.unwrap_or_default().denials
 }
 
 /// Builds the reply for an error. The error text is a single line, except for an `EntryError`,

@@ -10,7 +10,7 @@ use viaduct_fib::FibReaderFactory;
 use viaduct_gossip::{GossipHandle, GossipStatus};
 use viaduct_kubernetes::{ApiCounters, EventProblem};
 use viaduct_model::Vtep;
-use viaduct_reconciler::{DenyCounter, StatusHandle};
+use viaduct_reconciler::{DropCounters, StatusHandle};
 
 use crate::cni::CniHandler;
 use crate::datapath::counter_history::CounterHistory;
@@ -113,10 +113,10 @@ impl ControlHandler {
     }
 
     /// Collects all metrics. `kept` holds the counters that must persist between scrapes, and
-    /// `refused` holds the counts of packets that network policies have denied.
+    /// `rule_drops` holds the counts of packets that nftables rules have dropped.
     pub(crate) async fn metrics(
         &self,
-        refused: &[DenyCounter],
+        rule_drops: &DropCounters,
         kept: &mut MonotonicCounters,
     ) -> Metrics {
         let state = self.orchestrator.state();
@@ -124,7 +124,7 @@ impl ControlHandler {
         let devices = view.agent.slow_path.as_ref();
         let devices = devices.map_or(&[][..], |it| &it.devices);
         let beside = MetricsInputs {
-            denials: refused,
+            rule_drops,
             contact: self.contact.as_deref(),
             process: &ProcessUsage::read(),
             devices: &interface_counters(devices),

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use viaduct_kubernetes::EventReason;
 use viaduct_process::escape;
 use viaduct_process::http::{HttpServer, text_response};
-use viaduct_reconciler::{DenyCounter, drop_counters};
+use viaduct_reconciler::{DropCounters, drop_counters};
 
 use crate::control_socket::handlers::ControlHandler;
 use crate::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
@@ -24,10 +24,10 @@ use crate::util::ttl_cache::TtlCache;
 /// How long the metrics and the readiness result are cached. The same interval is used between
 /// attempts to bind a listen address.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the policy denial counters are cached. Reading them dumps every nftables rule.
-const POLICY_COUNTERS_TTL: Duration = Duration::from_secs(10);
-/// The timeout for reading the policy denial counters.
-const POLICY_COUNTERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the nftables drop counters are cached. Reading them dumps every nftables rule.
+const DROP_COUNTERS_TTL: Duration = Duration::from_secs(10);
+/// The timeout for reading the nftables drop counters.
+const DROP_COUNTERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
@@ -42,7 +42,7 @@ pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
         handlers: handlers.clone(),
         scraped: TtlCache::default(),
         counters: Mutex::default(),
-        denials: TtlCache::default(),
+        rule_drops: TtlCache::default(),
         not_ready: TtlCache::default(),
     });
     let mut servers = BTreeMap::new();
@@ -69,7 +69,7 @@ struct MetricsService {
     handlers: ControlHandler,
     scraped: TtlCache<Arc<Metrics>>,
     counters: Mutex<MonotonicCounters>,
-    denials: TtlCache<Arc<Vec<DenyCounter>>>,
+    rule_drops: TtlCache<Arc<DropCounters>>,
     /// The reasons why the node is not ready.
     not_ready: TtlCache<Vec<String>>,
 }
@@ -121,23 +121,15 @@ impl MetricsService {
     }
 
     async fn scrape(&self) -> Arc<Metrics> {
-        let state = self.handlers.orchestrator.state();
-        let refused = if state.desired.config().policies {
-            let look = async |before: Option<_>| {
-                let found = timeout(POLICY_COUNTERS_TIMEOUT, drop_counters()).await;
-                // After a failed read, keep the previous values.
-                let found = found
-                    .ok()
-                    .and_then(Result::ok)
-                    .map(|it| Arc::new(it.denials));
-                found.or(before).unwrap_or_default()
-            };
-            self.denials.get(POLICY_COUNTERS_TTL, look).await
-        } else {
-            Arc::default()
+        let look = async |before: Option<_>| {
+            let found = timeout(DROP_COUNTERS_TIMEOUT, drop_counters()).await;
+            // After a failed read, keep the previous values.
+            let found = found.ok().and_then(Result::ok).map(Arc::new);
+            found.or(before).unwrap_or_default()
         };
+        let drops = self.rule_drops.get(DROP_COUNTERS_TTL, look).await;
         let mut kept = self.counters.lock().await;
-        Arc::new(self.handlers.metrics(&refused, &mut kept).await)
+        Arc::new(self.handlers.metrics(&drops, &mut kept).await)
     }
 
     fn health(&self) -> Response<String> {

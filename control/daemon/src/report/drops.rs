@@ -39,11 +39,10 @@ const ALL: &str = "(all)";
 pub(crate) fn drops(view: &ReportView<'_>, counters: &DropCounters) -> Drops {
     let mut list = datapath_rows(view);
     let all = DropRowPort::named(ALL);
-    list.extend(
-        counters.by_reason.iter().map(|(it, &packets)| {
-            row(&all, DropVerdict::Kernel, it.label(), packets, it.meaning())
-        }),
-    );
+    list.extend(counters.by_reason.iter().map(|(it, chains)| {
+        let packets = chains.values().sum();
+        row(&all, DropVerdict::Kernel, it.label(), packets, it.meaning())
+    }));
     let pods = PodLookup::new(view.state);
     let denials = sum_over_chains(&counters.denials);
     let denied = PolicyDenials::all(view, &pods, &denials);

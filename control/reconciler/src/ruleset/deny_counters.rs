@@ -47,8 +47,8 @@ pub struct DenyCounter {
 pub struct DropCounters {
     /// The packets that network policies have denied.
     pub denials: Vec<DenyCounter>,
-    /// The packets that all other rules have dropped.
-    pub by_reason: BTreeMap<RuleDrop, u64>,
+    /// The packets that all other rules have dropped, by reason and chain.
+    pub by_reason: BTreeMap<RuleDrop, BTreeMap<String, u64>>,
 }
 
 /// Reads this node's counters. A counter restarts at 0 when the rules of its nftables chain change.
@@ -75,12 +75,13 @@ pub async fn drop_counters() -> Result<DropCounters, NftError> {
 }
 
 /// Sums the nonzero counters of the rules that have a [`RuleDrop`].
-fn sum_by_reason(rules: &[InstalledRule]) -> BTreeMap<RuleDrop, u64> {
-    let mut sums = BTreeMap::new();
+fn sum_by_reason(rules: &[InstalledRule]) -> BTreeMap<RuleDrop, BTreeMap<String, u64>> {
+    let mut sums = BTreeMap::<_, BTreeMap<_, _>>::new();
     for rule in rules {
         let reason = rule.comment.as_deref().and_then(RuleDrop::from_label);
         if let (Some(reason), Some(packets @ 1..)) = (reason, rule.packets) {
-            *sums.entry(reason).or_default() += packets;
+            let chains = sums.entry(reason).or_default();
+            *chains.entry(rule.chain.clone()).or_default() += packets;
         }
     }
     sums

@@ -7,7 +7,7 @@ mod tables;
 mod traffic;
 
 use viaduct_kubernetes::ApiCounters;
-use viaduct_reconciler::DenyCounter;
+use viaduct_reconciler::DropCounters;
 use viaduct_router::WorkerLiveness;
 
 use super::ReportView;
@@ -20,8 +20,8 @@ use crate::process::procfs::{NetDevCounters, ProcessUsage};
 
 /// The data that is needed to build the metrics, in addition to the data in a [`ReportView`].
 pub(crate) struct MetricsInputs<'a> {
-    /// The counters of packets that network policies denied.
-    pub(crate) denials: &'a [DenyCounter],
+    /// The counters of packets that nftables rules dropped.
+    pub(crate) rule_drops: &'a DropCounters,
     /// The API server request statistics, or `None` if no API server is used.
     pub(crate) contact: Option<&'a ApiCounters>,
     pub(crate) process: &'a ProcessUsage,
@@ -40,7 +40,7 @@ pub(crate) fn metrics(
     node(&mut all, view);
     let sums = traffic::TrafficSums::from_view(view);
     traffic::ports(&mut all, view, &sums, inputs.devices, counters);
-    traffic::drops(&mut all, view, &sums, inputs.denials, counters);
+    traffic::drops(&mut all, view, &sums, inputs.rule_drops, counters);
     if view.config().metrics.as_ref().is_some_and(|it| it.per_pod) {
         traffic::pods(&mut all, view, counters);
     }

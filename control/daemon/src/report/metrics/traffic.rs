@@ -2,7 +2,8 @@
 
 use viaduct_api::drops::DropVerdict;
 use viaduct_fib::PortId;
-use viaduct_reconciler::{DenyCounter, PortState};
+use viaduct_ir::RuleDrop;
+use viaduct_reconciler::{DropCounters, PortState};
 use viaduct_router::{DropReason, FastPathCounters, PortTotals};
 
 use super::ReportView;
@@ -167,7 +168,7 @@ pub(super) fn drops(
     all: &mut Metrics,
     view: &ReportView<'_>,
     sums: &TrafficSums,
-    denials: &[DenyCounter],
+    rule_drops: &DropCounters,
     counters: &mut MonotonicCounters,
 ) {
     let mut totals = sums.underlay.0.clone();
@@ -197,6 +198,13 @@ pub(super) fn drops(
         [("by", "kernel"), ("reason", CONNTRACK.0)],
         conntrack::dropped(),
     );
+    for reason in RuleDrop::ALL {
+        let labels = [("by", "kernel"), ("reason", reason.label())];
+        counters.add(family, labels, ("", 0));
+        for (chain, &count) in rule_drops.by_reason.get(reason).into_iter().flatten() {
+            counters.add(family, labels, (chain, count));
+        }
+    }
     for it in memif::interfaces(view) {
         let labels = [("by", "kernel"), ("reason", memif::TAP_FULL.0)];
         counters.add(family, labels, (&it.port.name, it.status.tap_drops));
@@ -235,7 +243,7 @@ pub(super) fn drops(
             "Packets that policies in audit mode would deny; they were not dropped.",
         ),
     ];
-    let refused = PolicyDenials::all(view, &pods, denials);
+    let refused = PolicyDenials::all(view, &pods, &rule_drops.denials);
     for (audited, (name, text)) in [false, true].into_iter().zip(families) {
         let family = all.counter(name, text);
         for it in refused.iter().filter(|it| it.count.audited == audited) {
