@@ -72,6 +72,7 @@ SLOW_TESTS = (
     "matrix::remaining_pairs",
     "router/pktgen/src::traffic::tests::no_two_flows_are_the_same",
     "policies::policy_races::a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before",
+    "policies::untracked::a_pod_that_fills_the_pool_leaves_room_for_others",
     "services::service_limits::clients_without_a_free_source_port_are_counted",
     "services::conntrack_quota::full_table_",
     "datapath::flow_table::capacity::evicted_queries",

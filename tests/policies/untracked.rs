@@ -1,6 +1,7 @@
 //! Tests policies on traffic that another program exempts from conntrack.
 
-use std::net::UdpSocket;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ const OUTSIDE: [&str; 2] = ["192.0.2.50", "fd00:99::50"];
 const NODE: [&str; 2] = ["192.0.2.1", "fd00:99::1"];
 const APP: [&str; 2] = ["10.244.1.2", "fd00:10:244:1::2"];
 const FAR: [&str; 2] = ["10.244.2.2", "fd00:10:244:2::2"];
+const TIMEOUT: Duration = Duration::from_secs(10);
 const DENIAL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Opens a TCP and a UDP flow to each address.
@@ -147,17 +149,95 @@ fn a_server_that_sends_first_does_not_admit_its_client() {
     cluster
         .outside
         .run("ip route replace 10.244.1.0/24 via 192.0.2.1");
-    cluster.allow_only_port(40_000);
+    cluster.allow_only_port(7000);
     let bind = |at: &Namespace, address| at.enter(|| UdpSocket::bind(address)).unwrap();
     let server = bind(&cluster.pods[0].namespace, (APP[0], 7000));
     let client = bind(&cluster.outside, (OUTSIDE[0], 40_000));
-    client
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .unwrap();
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
+    client.send_to(b"a", server.local_addr().unwrap()).unwrap();
+    server.recv(&mut [0]).expect("allowed ingress");
+    cluster.allow_only_port(40_000);
     server.set_read_timeout(Some(DENIAL_TIMEOUT)).unwrap();
     server.send_to(b"a", client.local_addr().unwrap()).unwrap();
-    let (_, source) = client.recv_from(&mut [0]).expect("allowed egress");
-    client.send_to(b"b", source).unwrap();
+    client.send_to(b"b", server.local_addr().unwrap()).unwrap();
     assert!(server.recv(&mut [0]).is_err());
-    assert_eq!(denials(&cluster, "ingress"), 1);
+    assert_eq!(denials(&cluster, "ingress"), 2);
+}
+
+/// Returns a cluster whose policy allows only `port`, and whose first node tracks no flow to it.
+fn untracked_port(port: u16) -> Topology<3> {
+    let cluster = Topology::nat("policies = true\n");
+    cluster.outside.ip(&[
+        "route replace 10.244.1.0/24 via 192.0.2.1",
+        "route replace fd00:10:244:1::/64 via fd00:99::1",
+    ]);
+    (cluster.nodes[0].namespace)
+        .notrack(&[&format!("th dport {port}"), &format!("th sport {port}")]);
+    reply_from(&cluster, NODE);
+    cluster.allow_only_port(port);
+    cluster
+}
+
+#[test]
+fn errors_and_replies_to_a_low_port_follow_their_request() {
+    const PORT: u16 = 61_000;
+    let cluster = untracked_port(PORT);
+    let (app, node, outside) = (
+        &cluster.pods[0].namespace,
+        &cluster.nodes[0].namespace,
+        &cluster.outside,
+    );
+    let paths = [(app, OUTSIDE), (outside, APP), (app, NODE), (node, APP)];
+    for (client, to) in paths {
+        for (any, to) in ["0.0.0.0", "::"].into_iter().zip(to) {
+            let socket = client.enter(|| UdpSocket::bind((any, 0))).unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+            socket.connect((to, PORT)).unwrap();
+            socket.send(b"a").unwrap();
+            let error = socket.recv(&mut [0]).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
+        }
+    }
+    let _servers = [app, node, outside].map(|it| it.serve("any", &[PORT]));
+    for (source_port, (client, to)) in (500..).zip(paths) {
+        assert_allowed(&mut flows(client, to, PORT, source_port));
+    }
+
+    // A datagram from the node's port 53 is not recorded, so the pod's error belongs to no flow.
+    node.notrack(&["th sport 53"]);
+    let before = denials(&cluster, "invalid-state");
+    let socket = node.enter(|| UdpSocket::bind((NODE[0], 53))).unwrap();
+    socket.send_to(b"a", (APP[0], 9)).unwrap();
+    wait_for("the drop", || denials(&cluster, "invalid-state") > before);
+    let metrics = cluster.agents[0]
+        .query("metrics")
+        .to_string()
+        .replace("\\\"", "");
+    let series = metrics.split_once("{by=kernel,reason=invalid-state} ");
+    assert!(!series.expect("a series").1.starts_with('0'));
+}
+
+#[test]
+fn a_pod_that_fills_the_pool_leaves_room_for_others() {
+    let cluster = untracked_port(7000);
+    let [app, other, _] = cluster.pods.each_ref().map(|it| &it.namespace);
+    let node = &cluster.nodes[0].namespace;
+    node.run("ip route add local 198.18.0.0/24 dev lo");
+    let _sink = node.enter(|| UdpSocket::bind(("0.0.0.0", 7000))).unwrap();
+    let _servers = [app, &cluster.outside].map(|it| it.serve("any", &[7000]));
+    assert_allowed(&mut flows(other, OUTSIDE, 7000, 0));
+    other.enter(|| {
+        for port in 10_000..14_500 {
+            let socket = UdpSocket::bind(("0.0.0.0", port)).unwrap();
+            for host in 1..=64 {
+                socket
+                    .send_to(b"a", (Ipv4Addr::new(198, 18, 0, host), 7000))
+                    .unwrap();
+            }
+        }
+    });
+    let in_used_slot = other.flow(Udp, socket_address(OUTSIDE[0], 7000), 14_499);
+    assert_denied("the busy pod", vec![in_used_slot.unwrap()]);
+    assert_allowed(&mut flows(app, OUTSIDE, 7000, 14_499));
+    assert_allowed(&mut flows(&cluster.outside, APP, 7000, 14_498));
 }

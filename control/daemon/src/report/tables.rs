@@ -75,7 +75,7 @@ impl TableSample {
             let usage = TableUsage::new(format!("nft/{}", set.name), set.entries, set.capacity);
             let title = format!("nftables set {}", set.name);
             if set.name.starts_with(UNTRACKED_FLOWS) {
-                let effect = "policies evaluate the replies of further NOTRACK flows as requests";
+                let effect = "NOTRACK flows beyond a pod's reserved slots can lose their replies";
                 return usage.refusing(title, effect, "narrow the host's NOTRACK rules");
             }
             // The conntrack quota reports its own problem.

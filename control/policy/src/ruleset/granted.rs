@@ -36,6 +36,7 @@ impl PolicyRuleset {
                 jump(is_new(), ChainVariant::Audited, in_request),
                 Some(in_state(Value::ESTABLISHED | Value::RELATED | Value::NEW).return_to_caller()),
             ];
+            rules.extend(untracked::allow_errors().map(Some));
             let unknown = [
                 in_state(Value::INVALID),
                 Rule::new().is_none_of(L4Proto, [Value::TCP, Value::UDP]),

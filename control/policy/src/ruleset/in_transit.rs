@@ -65,7 +65,8 @@ fn known_flow() -> Chain {
 
 /// Returns the chain for the packets that neither conntrack nor the flow table knows.
 fn stateless(cluster: &[IpNet]) -> Chain {
-    let mut rules = vec![Rule::new().jump(CHECK_STATELESS)];
+    let mut rules: Vec<_> = untracked::allow_errors().collect();
+    rules.push(Rule::new().jump(CHECK_STATELESS));
     rules.extend(untracked::replies().map(|it| it.goto(STATELESS_REPLY)));
     let guessed = passed_tc(false).then(&ports_show_reply());
     rules.extend(between_pods(cluster).map(|it| it.then(&guessed).goto(FROM_SERVER)));
