@@ -4,8 +4,10 @@
 //! domain name, an address and its expiry in Unix seconds. Lines are appended without a sync,
 //! because a reboot ends the pods too.
 //!
-//! An address that counts for only one policy has that policy as a sixth item. An agent that knows
-//! only five skips the line, so a rollback keeps the other addresses and widens no rule.
+//! An address that counts for only one policy has that policy as a sixth item, in a line of the form
+//! `{"version":2,"entry":[...]}`. Lines have their own versions, because an agent discards a file
+//! with another header, but skips an unknown line. A rollback thus keeps the other addresses, and
+//! widens no rule.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -23,6 +25,7 @@ use viaduct_policy::domains::LearnedAddress;
 use crate::util::files::{set_aside, with_suffix};
 
 const HEADER: &str = "{\"version\":1}\n";
+const SCOPED_VERSION: u32 = 2;
 /// The number of outdated lines that are always tolerated.
 const SLACK: usize = 1000;
 
@@ -53,6 +56,12 @@ struct Line(
     #[serde(default, skip_serializing_if = "Option::is_none")] Option<Arc<str>>,
 );
 
+#[derive(Serialize, Deserialize)]
+struct VersionedLine {
+    version: u32,
+    entry: Line,
+}
+
 fn encode(records: &[Record]) -> String {
     let lines = records.iter().cloned().map(|(pod, it)| {
         let policy = match it.name.scope {
@@ -67,13 +76,25 @@ fn encode(records: &[Record]) -> String {
             it.expires,
             policy,
         );
-        serde_json::to_string(&line).unwrap_or_default() + "\n"
+        let text = if line.5.is_some() {
+            serde_json::to_string(&VersionedLine {
+                version: SCOPED_VERSION,
+                entry: line,
+            })
+        } else {
+            serde_json::to_string(&line)
+        };
+        text.unwrap_or_default() + "\n"
     });
     lines.collect()
 }
 
 fn decode(line: &str) -> Option<Record> {
-    let Line(namespace, pod, name, address, expires, policy) = serde_json::from_str(line).ok()?;
+    let Line(namespace, pod, name, address, expires, policy) =
+        serde_json::from_str(line).ok().or_else(|| {
+            let VersionedLine { version, entry } = serde_json::from_str(line).ok()?;
+            (version == SCOPED_VERSION).then_some(entry)
+        })?;
     let pod = ObjectName {
         namespace,
         name: pod,
@@ -197,7 +218,10 @@ mod tests {
             records[0].1.name.scope,
             NameScope::Policy("shop/web".into())
         );
+        let text = include_str!("../../../../tests/compat/version-2.domains");
         assert_eq!(HEADER.to_owned() + &encode(&records), text);
+        assert!(text.lines().filter_map(decode).eq(records));
+        assert_eq!(text.replace(":2,", ":3,").lines().find_map(decode), None);
     }
 
     #[test]

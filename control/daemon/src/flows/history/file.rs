@@ -1,5 +1,8 @@
 //! The file `NODE.history`, by which the connection history survives a restart of the agent. It is
-//! one JSON object, with the fields `version` and `history`.
+//! one JSON object, with the fields `version`, `minor_version` and `history`.
+//!
+//! An agent discards a file of another version, but reads any minor version. A minor version only
+//! adds fields that a rollback may lose: 1 adds `one_way_audit`.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,6 +16,7 @@ use super::{ConnectionHistory, Record};
 use crate::util::files::{replace, set_aside, with_suffix};
 
 const VERSION: u32 = 1;
+const MINOR_VERSION: u32 = 1;
 pub(super) const MAX_BYTES: usize = 4 << 20;
 /// The delay before a new record is persisted, and that for changed counters.
 const NEW_RECORD_DELAY_S: u64 = 10;
@@ -21,6 +25,8 @@ const COUNTER_DELAY_S: u64 = 60;
 #[derive(Serialize, Deserialize)]
 struct Contents {
     version: u32,
+    #[serde(default)]
+    minor_version: u32,
     history: History,
 }
 
@@ -46,8 +52,9 @@ impl HistoryFile {
         let decode = || {
             ensure!(size? <= MAX_BYTES as u64, "it is too large");
             let text = fs::read_to_string(&self.path)?;
-            let Contents { version, history } =
-                serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
+            let Contents {
+                version, history, ..
+            } = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
             ensure!(version == VERSION, "unknown version {version}");
             Ok(history)
         };
@@ -76,6 +83,7 @@ impl HistoryFile {
         let bytes = loop {
             let contents = Contents {
                 version: VERSION,
+                minor_version: MINOR_VERSION,
                 history: history.snapshot(now, u64::MAX),
             };
             let bytes = serde_json::to_vec(&contents).expect("plain data");

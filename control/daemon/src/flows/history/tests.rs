@@ -51,6 +51,21 @@ fn version_1_survives_a_restart_until_it_expires() {
 }
 
 #[test]
+fn any_minor_version_is_read_and_rewritten_as_the_current_one() {
+    let text = include_str!("../../../../../tests/compat/version-1.1.history");
+    let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).expect("JSON");
+    let later = text.replace("\"minor_version\": 1", "\"minor_version\": 2, \"more\": 1");
+    for stored in [text, &later] {
+        let (directory, mut file) = open(stored);
+        file.write(&mut ConnectionHistory::resume(file.read(), NOW), NOW);
+        let written = fs::read_to_string(directory.path().join("a.history")).expect("a file");
+        for path in ["/version", "/minor_version", "/history/records"] {
+            assert_eq!(parse(&written).pointer(path), parse(text).pointer(path));
+        }
+    }
+}
+
+#[test]
 fn unusable_file_is_moved_aside() {
     for text in [
         "",
