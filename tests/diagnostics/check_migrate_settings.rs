@@ -140,6 +140,18 @@ fn a_controller_with_a_misspelt_kind_is_checked() {
 }
 
 #[test]
+fn skipped_kinds_are_named() {
+    let objects = ["Srvc", "Deploymnet", "Namespace"].map(|it| object("v1", it, &json!({})));
+    let notes = check(&objects, &[]).notes;
+    assert!(
+        notes
+            .iter()
+            .any(|it| it.ends_with("kinds: Deploymnet, Srvc")),
+        "{notes:?}"
+    );
+}
+
+#[test]
 fn encrypted_upstreams_are_refused() {
     for scheme in ["tls", "https", "quic"] {
         let data = json!({ "a.override": format!("forward . {scheme}://192.0.2.1") });

@@ -1,7 +1,7 @@
 //! Collects the findings about each object, and turns them into the report.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
 use serde_json::Value;
@@ -172,7 +172,23 @@ impl Verdicts {
         self.report.notes.push(text.into());
     }
 
-    pub(super) fn into_report(self) -> MigrationReport {
+    /// Names the kinds that no check has read, since any of them may be misspelt.
+    fn note_unchecked_kinds(&mut self) {
+        let all = self.objects.iter().zip(&self.findings);
+        let unchecked = all.filter(|(object, findings)| !object.is_accepted && findings.is_none());
+        let kinds: BTreeSet<_> = unchecked
+            .map(|it| it.0.reference.kind.escape_debug().to_string())
+            .collect();
+        if !kinds.is_empty() {
+            let kinds = Vec::from_iter(kinds).join(", ");
+            self.note(format!(
+                "skipped objects of unrelated or misspelt kinds: {kinds}"
+            ));
+        }
+    }
+
+    pub(super) fn into_report(mut self) -> MigrationReport {
+        self.note_unchecked_kinds();
         let listed = self.objects.iter().zip(self.findings);
         let listed = listed.filter_map(|(object, findings)| {
             let (reference, mut findings) = (&object.reference, findings?);
