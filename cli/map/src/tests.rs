@@ -138,6 +138,12 @@ fn policies_match_the_expected_text_in_any_order() {
             8125,
             json!({ "answered": false, "protocol": 17 }),
         ),
+        record(
+            ip("203.0.113.9"),
+            pod(0),
+            161,
+            json!({ "answered": false, "protocol": 17 }),
+        ),
         record(pod(0), pod(3), 0, json!({ "protocol": 1, "port": null })),
     ];
     for _ in 0..2 {

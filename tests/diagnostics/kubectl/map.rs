@@ -214,7 +214,9 @@ fn map_generate_and_enforce(mut shop: Shop) {
 fn audit_and_enforce(shop: &Shop) {
     let [audit, enforced] = ["", "--enforce"].map(|it| shop.generate(it));
     assert!(
-        !enforced.contains("port: 81") && !enforced.contains("10.244."),
+        !enforced.contains("port: 81}")
+            && enforced.contains("{port: 8125, protocol: UDP}")
+            && !enforced.contains("10.244."),
         "{enforced}"
     );
     shop.0.bed.manifest("policies.yaml", &audit);

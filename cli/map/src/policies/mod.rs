@@ -97,16 +97,15 @@ pub fn generate<'a>(traffic: &'a Traffic<'a>, options: Options<'a>) -> Option<Ge
                     generator.omit(UNTRACEABLE, edge);
                 }
                 Some(subject) if answered => generator.allow(subject, direction, edge, connections),
-                Some(_) if !traffic.connections.contains_key(&(edge, true)) => {
-                    let is_denied = !connections.verdict().0.is_empty();
-                    let reason = if is_denied {
-                        "they were denied"
-                    } else if protocol_name(edge.protocol) == "udp" {
-                        "they had no reply, which is normal for statsd and syslog"
+                Some(subject) if !traffic.connections.contains_key(&(edge, true)) => {
+                    if let Some(reason) = reason_to_omit(edge, connections) {
+                        generator.omit(reason, edge);
                     } else {
-                        "they were never answered"
-                    };
-                    generator.omit(reason, edge);
+                        let text =
+                            "These flows had no reply, and count as one-way UDP, like syslog:";
+                        generator.warn(text, Some(edge.to_string()));
+                        generator.allow(subject, direction, edge, connections);
+                    }
                 }
                 _ => {}
             }
@@ -117,6 +116,20 @@ pub fn generate<'a>(traffic: &'a Traffic<'a>, options: Options<'a>) -> Option<Ge
         yaml: generator.header() + &generator.objects(),
         warnings: generator.warnings.len(),
     })
+}
+
+/// Returns why unanswered connections get no rule, or `None` for a workload's one-way UDP.
+fn reason_to_omit(edge: Edge<'_>, connections: &Connections<'_>) -> Option<&'static str> {
+    const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+    if !connections.verdict().0.is_empty() {
+        Some("they were denied")
+    } else if protocol_name(edge.protocol) != "udp" {
+        Some("they were never answered")
+    } else if edge.from.workload().is_none() || edge.port >= Some(FIRST_EPHEMERAL_PORT) {
+        Some("they had no reply, and may be port scans or late responses")
+    } else {
+        None
+    }
 }
 
 impl<'a> Generator<'a> {
@@ -173,7 +186,10 @@ impl<'a> Generator<'a> {
                 to: Endpoint::Workload(to),
                 ..edge
             };
-            if !self.traffic.connections.contains_key(&(other, true)) {
+            let seen = |answered| self.traffic.connections.get(&(other, answered));
+            if seen(true).is_none()
+                && seen(false).is_none_or(|it| reason_to_omit(other, it).is_some())
+            {
                 self.omit(
                     "they were not seen, although a Service may balance to them",
                     other,

@@ -5,12 +5,14 @@
 #   shop/web -> data/db icmp
 # WARNING: These connections get no rule, because the server's pod is unknown:
 #   shop/canary -> 10.244.7.7 80/tcp
-# WARNING: These connections get no rule, because they had no reply, which is normal for statsd and syslog:
-#   shop/web -> data/db 8125/udp
+# WARNING: These connections get no rule, because they had no reply, and may be port scans or late responses:
+#   203.0.113.9 -> shop/web 161/udp
 # WARNING: These connections get no rule, because they were denied:
 #   shop/web -> data/db 22/tcp
 # WARNING: These connections get no rule, because they were not seen, although a Service may balance to them:
 #   nodes -> shop/canary 8080/tcp
+# WARNING: These flows had no reply, and count as one-way UDP, like syslog:
+#   shop/web -> data/db 8125/udp
 # WARNING: These ports admit all external clients, because their Service would SNAT them:
 #   nodes -> shop/web 8080/tcp
 # WARNING: These workloads have no stable label, so new pods may match their rules:
@@ -98,4 +100,4 @@ spec:
     - to:
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: data}}
           podSelector: {matchLabels: {app: db}}
-      ports: [{port: 5432}]
+      ports: [{port: 5432}, {port: 8125, protocol: UDP}]
