@@ -164,7 +164,7 @@ impl Session {
                 (self.state, self.diagnostic) = (State::Down, NEIGHBOR_SIGNALED_DOWN);
                 self.error = Some("the peer has turned BFD off");
             }
-            (State::Down, State::Down) if self.profile == Profile::DORMANT => {
+            (State::Down, State::Down | State::Init) if self.profile == Profile::DORMANT => {
                 self.error = Some("the profile has been removed");
             }
             (State::Down, State::Down) => self.state = State::Init,
