@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
@@ -13,6 +13,8 @@ use viaduct_netlink::{ConntrackFlow, delete_expected_flows};
 use viaduct_policy::ruleset::PolicyRuleset;
 
 use super::quota_samples::PAUSE_FACTOR;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The handle of the task that deletes the entries.
 #[derive(Debug, Default)]
@@ -43,6 +45,9 @@ async fn run(mut changes: watch::Receiver<Arc<Policies>>) {
         let is_stale = |protocol, control| is_denied(&changes.borrow(), protocol, control);
         if let Err(error) = delete_expected_flows(is_stale).await {
             warn!(%error, "cannot end the RELATED flows of the connections that policies deny");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            changes.mark_changed();
+            continue;
         }
         tokio::time::sleep(began.elapsed() * PAUSE_FACTOR).await;
     }
