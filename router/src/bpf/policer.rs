@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use viaduct_ir::Policer;
 
 use super::BpfDatapath;
+use super::attach::AttachPoint::{TcEgress, TcIngress};
 use super::mirror::MapOps;
 use crate::error::RouterError;
 
@@ -19,7 +20,7 @@ impl BpfDatapath {
     /// Replaces the policers, and returns the number of packets that each has dropped.
     ///
     /// # Errors
-    /// Fails if a map cannot be updated.
+    /// Fails if a map cannot be updated, or if a policer's tc program is not attached.
     pub fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<u64>, RouterError> {
         let doing = "cannot update the pods' policers";
         let failed = |error: std::io::Error| RouterError::new(doing, error.to_string());
@@ -44,6 +45,16 @@ impl BpfDatapath {
                 states.delete(&key).map_err(failed)?;
             }
         }
-        self.maps.policers.replace(rates, doing).map(|()| drops)
+        self.maps.policers.replace(rates, doing)?;
+        for policer in policers {
+            let hook = [TcEgress, TcIngress][usize::from(policer.is_from_pod)];
+            if !self.links.contains_key(&(hook, policer.ifindex)) {
+                return Err(RouterError::new(
+                    doing,
+                    "a pod has no tc program".to_owned(),
+                ));
+            }
+        }
+        Ok(drops)
     }
 }

@@ -12,6 +12,8 @@ pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodePro
     let pods = std::cell::LazyCell::new(|| PodLookup::new(view.state));
     let state = if view.agent.slow_path.is_some() {
         "blocked"
+    } else if let Some(error) = &view.agent.shaping.policer_error {
+        &format!("possibly unlimited in its traffic with hosts ({error})")
     } else {
         "policed instead of shaped in its traffic with hosts"
     };

@@ -50,6 +50,7 @@ pub(crate) struct Shaping {
     failed: BTreeMap<u32, String>,
     /// The drops of their policers, by ifindex and [`Policer::is_from_pod`].
     policed: BTreeMap<(u32, bool), u64>,
+    policer_error: Option<String>,
     checked: Option<Instant>,
     /// The workers' traffic, by pod name.
     workers: BTreeMap<String, WorkerTraffic>,
@@ -188,7 +189,9 @@ impl Shaping {
             }
         }
         let keys = policers.iter().map(|it| (it.ifindex, it.is_from_pod));
-        self.policed = keys.zip(data_plane.set_policers(&policers)?).collect();
+        let drops = data_plane.set_policers(&policers);
+        self.policer_error = drops.as_ref().err().map(ToString::to_string);
+        self.policed = keys.zip(drops?).collect();
         Ok(())
     }
 
@@ -210,6 +213,7 @@ impl Shaping {
         Ok(ShapingStatus {
             drops: pods().map(|it| (it.pod.clone(), drops(it))).collect(),
             failed: pods().filter_map(error).collect(),
+            policer_error: self.policer_error.clone(),
         })
     }
 }
