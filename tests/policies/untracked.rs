@@ -141,7 +141,7 @@ fn requests_and_replies_get_the_policys_verdict() {
 }
 
 #[test]
-fn a_server_that_sends_first_does_not_admit_its_client() {
+fn a_server_that_sends_next_does_not_admit_a_denied_client() {
     let cluster = Topology::nat("policies = true\n");
     cluster.nodes[0]
         .namespace
