@@ -70,7 +70,7 @@ impl Planner {
         let old = std::mem::replace(&mut self.known, new);
         match (&old, &self.known) {
             (Some((old, before)), Some((new, after))) if old == new => {
-                new.amend(plan, before, after)
+                new.amend(plan, before, after);
             }
             (_, Some((new, backends))) => *plan = new.plan(&new.assigned.services, backends),
             (_, None) => *plan = Plan::default(),
