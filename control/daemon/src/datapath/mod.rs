@@ -2,4 +2,5 @@
 
 pub(crate) mod counter_history;
 pub(crate) mod options;
+pub(crate) mod programmed;
 pub(crate) mod shared_router;

@@ -21,7 +21,7 @@ use viaduct_router::{
 use viaduct_services::ServiceNode;
 use viaduct_services::ruleset::ServiceRuleset;
 
-use crate::services::programmed::ProgrammedServices;
+use super::programmed::ProgrammedServices;
 
 /// How long a new pod waits for its memif socket.
 const MEMIF_TIMEOUT: Duration = Duration::from_secs(2);

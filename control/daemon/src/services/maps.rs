@@ -23,9 +23,9 @@ use viaduct_router::{DsrBalancer, DsrDrops, SocketLb};
 use viaduct_services::{Mechanism, ServiceNode, ServicePlan};
 
 use super::dsr::DsrState;
-use super::programmed::ProgrammedServices;
 use super::socket_lb::SocketLbState;
 use super::socket_lb_pods::STARTUP_SCAN_INTERVAL;
+use crate::datapath::programmed::ProgrammedServices;
 use crate::datapath::shared_router::{ServiceInput, SharedRouter};
 use crate::orchestrator::StateSnapshot;
 use crate::util::problem_list::ProblemList;

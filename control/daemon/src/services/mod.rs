@@ -8,6 +8,5 @@ pub(crate) mod maps;
 pub(crate) mod nat_offload;
 pub(crate) mod node_ports;
 mod pmtu_relay;
-pub(crate) mod programmed;
 mod socket_lb;
 mod socket_lb_pods;

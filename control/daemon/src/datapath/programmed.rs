@@ -17,12 +17,12 @@ pub(crate) struct ProgrammedServices {
 
 impl ProgrammedServices {
     /// Records the start of a write of the latest requested Services.
-    pub(super) fn begin(&mut self, services: &Services) {
+    pub(crate) fn begin(&mut self, services: &Services) {
         self.writing.clone_from(services);
     }
 
     /// Records that both nftables and the maps have received the write.
-    pub(super) fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.written.clone_from(&self.writing);
     }
 
@@ -41,7 +41,7 @@ impl ProgrammedServices {
     }
 
     /// Returns whether the datapath has all frontends of `wanted`, and a local backend of each.
-    pub(super) fn serves(&self, wanted: &Services) -> bool {
+    pub(crate) fn serves(&self, wanted: &Services) -> bool {
         changes(&self.written, wanted).all(|(_, known, new)| match (known, new) {
             (Some(known), Some(new)) => {
                 let local = &new.local_backends;
