@@ -12,8 +12,8 @@ use viaduct_mounts::sysctl;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::KernelSets;
 
-use crate::ruleset::conntrack_crowding::ID_SETS;
 use crate::ruleset::conntrack_quota::CLOSED;
+use crate::ruleset::conntrack_quota::crowding::ID_SETS;
 use crate::sysctls::conntrack_size;
 
 /// The values of `enum tcp_conntrack` that may yield, each with the name of its timeout.

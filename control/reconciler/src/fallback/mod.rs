@@ -10,7 +10,6 @@
 
 mod address_owners;
 mod closed_connections;
-mod crowding_lease;
 mod desired_entries;
 pub(crate) mod device;
 mod entry_cache;

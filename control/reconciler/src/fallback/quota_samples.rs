@@ -1,6 +1,8 @@
 //! Reads which pods the [conntrack quota](crate::ruleset::conntrack_quota) denies, and removes the
 //! samples of deleted conntrack entries. The rules cannot see a deletion, such as `conntrack -F`.
 
+mod crowding_lease;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -11,8 +13,8 @@ use tracing::debug;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::{Family, KernelSets, NftError};
 
-use super::{closed_connections, crowding_lease};
-use crate::ruleset::conntrack_crowding::{ID_SETS, RECENT_SLOTS};
+use super::closed_connections;
+use crate::ruleset::conntrack_quota::crowding::{ID_SETS, RECENT_SLOTS};
 use crate::ruleset::conntrack_quota::{
     BLOCKED, DENIED, FULL, OVERFLOW, SAMPLES, SLOT_OWNERS, SLOTS, named, sampling_intervals, slot,
 };

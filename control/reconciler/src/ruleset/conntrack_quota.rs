@@ -17,7 +17,9 @@
 //!   the pod's packets of that protocol are dropped before conntrack.
 //!
 //! The agent removes the samples of entries that are deleted (`fallback/quota_samples.rs`).
-//! [`conntrack_crowding`] covers the entries that are not pinned.
+//! [`crowding`] covers the entries that are not pinned.
+
+pub(crate) mod crowding;
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -29,7 +31,7 @@ use viaduct_nftables::{
     Chain, Expr, Family, Field, Hook, Rule, RuleDrop, Set, Table, Value, priority,
 };
 
-use super::conntrack_crowding::{self, RECENT_SLOTS, RECORD_ASSURED};
+use self::crowding::{RECENT_SLOTS, RECORD_ASSURED};
 use super::node_sets::NodeSets;
 use super::{notrack, of_family};
 use crate::options::NetworkOptions;
@@ -155,7 +157,7 @@ pub(super) fn fill(
 
     let assured = Rule::new().has_flag(CtStatus, Value::ASSURED);
     let sample = assured.then(&is_sampled(interval)).goto(RECORD);
-    let mut admit = conntrack_crowding::fill(table, &from_pods, table_size);
+    let mut admit = crowding::fill(table, &from_pods, table_size);
     // Only a flow's first packet has an unconfirmed entry.
     let is_first = Rule::new().is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED);
     admit.push(is_first.in_set(flag(), FULL).goto(ADMIT));

@@ -1,7 +1,6 @@
 //! Builds the contents of Viaduct's nftables table.
 
 pub(crate) mod antispoof;
-pub(crate) mod conntrack_crowding;
 pub(crate) mod conntrack_quota;
 pub(crate) mod deny_counters;
 pub(crate) mod dns;

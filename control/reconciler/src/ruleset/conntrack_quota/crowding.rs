@@ -1,4 +1,4 @@
-//! The nftables rules that extend the [conntrack quota](super::conntrack_quota) to the entries that
+//! The nftables rules that extend the [conntrack quota](super) to the entries that
 //! should yield, but do not.
 //!
 //! - **Closed connections** are assured, so they stay while the agent is down.
@@ -7,14 +7,14 @@
 //!
 //! [`ENTRIES`] samples all assured entries, and in a crowded table the unanswered ones too. A failed
 //! insertion turns the quota on for a few seconds, unless the agent confirms that entries still yield
-//! (`fallback/crowding_lease.rs`).
+//! (`fallback/quota_samples/crowding_lease.rs`).
 
 use std::time::Duration;
 
 use viaduct_nftables::Field::{CtId, CtMark, CtTupleHash, L4Proto, Mark};
 use viaduct_nftables::{Chain, Expr, Family, Field, Hook, Rule, Set, Table, Value, priority};
 
-use super::conntrack_quota::{
+use super::{
     BLOCK_CLIENT, FULL, LONGEST, flag, is_closed, is_sampled, named, sampling_intervals, seconds,
     slot_key, update_sample,
 };

@@ -1,5 +1,5 @@
-//! Suspends the [rules for a crowded conntrack table](crate::ruleset::conntrack_crowding) while new
-//! flows find room: the agent evicts closed connections, and the kernel unanswered flows.
+//! Suspends the [rules for a crowded conntrack table](crate::ruleset::conntrack_quota::crowding)
+//! while new flows find room: the agent evicts closed connections, and the kernel unanswered flows.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use tracing::debug;
 use viaduct_nftables::{KernelSets, NftError};
 
-use super::quota_samples::{PAUSE_FACTOR, prune};
-use crate::ruleset::conntrack_crowding::{CROWDED, CROWDED_PERCENT, LEASE};
+use super::{PAUSE_FACTOR, prune};
+use crate::ruleset::conntrack_quota::crowding::{CROWDED, CROWDED_PERCENT, LEASE};
 use crate::ruleset::conntrack_quota::{SAMPLES, sampling_intervals};
 use crate::sysctls::conntrack_size;
 
