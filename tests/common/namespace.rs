@@ -55,6 +55,15 @@ impl Namespace {
         self.enter(|| run_ok(&mut command))
     }
 
+    /// Lists the agent's nftables table without the conntrack quota's sets, which hold random
+    /// samples of past connections.
+    pub fn agent_table(&self) -> String {
+        let table = self.run("nft list table inet viaduct");
+        let is_sampled = |it: &str| it.contains("\tset quota_") || it.contains("\tmap quota_");
+        let objects = table.split_inclusive("\n\t}\n");
+        objects.filter(|it| !is_sampled(it)).collect()
+    }
+
     /// Runs several `ip` commands in one process. Each is given without the leading `ip`.
     pub fn ip(&self, commands: &[&str]) {
         let mut batch = tempfile::NamedTempFile::with_prefix(prefix()).expect("a file");

@@ -75,7 +75,7 @@ impl Topology<3> {
         for ((agent, node), count) in self.agents.iter().zip(&self.nodes).zip([2, 1]) {
             wait_for("the policy", || {
                 let pods = agent.ports().ports.into_iter();
-                let table = node.namespace.run("nft list table inet viaduct");
+                let table = node.namespace.agent_table();
                 let mut rules = table.lines().filter(|it| !it.contains("10.244."));
                 pods.filter(|it| it.state == PortState::Kernel).count() == count
                     && rules.any(|it| it.contains(&format!(" {port}")))

@@ -306,7 +306,7 @@ fn an_address_in_use_admits_new_connections() {
         metric(agent, "viaduct_domain_addresses") == 1
     });
     wait_for("its denial", || {
-        !(cluster.nodes[0].namespace.run("nft list ruleset")).contains("203.0.113.2")
+        !(cluster.nodes[0].namespace.agent_table()).contains("203.0.113.2")
     });
     assert!(app.gets_reply(Tcp, "203.0.113.1", 8080));
     assert!(

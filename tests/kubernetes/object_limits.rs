@@ -105,7 +105,7 @@ fn large_objects_are_enforced_and_oversized_ones_are_refused_alone() {
     wait_for("the isolation", || !reaches(&web.namespace, job));
     assert!(reaches(&web.namespace, db));
     assert!(!is_refused(&agent, "NetworkPolicy shop/db"));
-    let table = node.namespace.run("nft list table inet viaduct");
+    let table = node.namespace.agent_table();
     assert!(
         !table.contains("10.96.0.11"),
         "the refused Service has rules"

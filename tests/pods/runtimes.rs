@@ -117,8 +117,9 @@ fn containers_reach_each_other<R: RuntimeDriver>(hosts: &[RuntimeHost; 2], runti
     for host in hosts {
         assert_no_container_state(&host.node);
         let ports = format!("{:?}", host.agent.ports());
-        let rules = host.node.namespace.run("nft list table inet viaduct");
-        assert!(!ports.contains("\"vd") && !rules.contains(&HOST_PORT.to_string()));
+        let rules = host.node.namespace.agent_table();
+        assert!(!ports.contains("\"vd"), "{ports}");
+        assert!(!rules.contains(&HOST_PORT.to_string()), "{rules}");
         let status = host.agent.status();
         let v4 = &status.networks[0].pod_prefixes[0];
         let cooling_down = u64::try_from(v4.cooling_down).expect("a count");

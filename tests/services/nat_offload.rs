@@ -271,7 +271,7 @@ fn deleting_the_conntrack_entry_ends_the_connection() {
     let node = &cluster.nodes[0].namespace;
     let backend = format!("{} . 8080", cluster.pods[1].v4());
     wait_for("the backend to leave the nftables table", || {
-        !node.run("nft list table inet viaduct").contains(&backend)
+        !node.agent_table().contains(&backend)
     });
     client.await_progress(true, "with its backend");
     node.run("conntrack -D -p tcp --orig-port-dst 30080");

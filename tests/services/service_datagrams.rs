@@ -140,7 +140,7 @@ fn sctp_reaches_a_backend() {
     // Each INIT is sent once. nftables follows later, with both families in one transaction.
     let (host, element) = (&cluster.nodes[0].namespace, format!("{} . 5001", far.v4()));
     wait_for("the service's rules", || {
-        host.run("nft list table inet viaduct").contains(&element)
+        host.agent_table().contains(&element)
     });
     let sctp = script("sctp.py");
     let [v4, v6, node] = ["10.96.0.30", "fd00:96::30", "192.0.2.1"];

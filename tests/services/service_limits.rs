@@ -115,9 +115,7 @@ fn a_simultaneous_open_is_translated() {
         .manifest("slices.yaml", &slices.replace("8080", "8081"));
     let node = &cluster.nodes[0].namespace;
     let backend = format!("{} . 8081", far.v4());
-    wait_for("the port", || {
-        node.run("nft list table inet viaduct").contains(&backend)
-    });
+    wait_for("the port", || node.agent_table().contains(&backend));
     // The backend would refuse the client's SYN before it has sent its own.
     drop_incoming(far, "tcp flags == syn");
     let open = |pod: &Pod, args: [&str; 3]| {

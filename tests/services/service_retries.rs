@@ -30,9 +30,7 @@ fn a_client_with_a_fixed_port_leaves_a_removed_backend() {
         (&cluster.nodes[0].namespace, "192.0.2.1", 30080),
     ];
     let has_near = || {
-        let table = cluster.nodes[0]
-            .namespace
-            .run("nft list table inet viaduct");
+        let table = cluster.nodes[0].namespace.agent_table();
         table.contains(&format!("{} . 8080", near.v4()))
     };
     wait_for("both backends", has_near);

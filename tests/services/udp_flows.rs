@@ -190,10 +190,7 @@ fn a_policy_at_either_end_denies_flows_to_a_service() {
             bed.manifest("policy.yaml", &policy);
             let rule = format!("{} dport 8080", protocol.to_lowercase());
             wait_for("the policy", || {
-                (cluster.nodes[0]
-                    .namespace
-                    .run("nft list table inet viaduct"))
-                .contains(&rule)
+                (cluster.nodes[0].namespace.agent_table()).contains(&rule)
             });
             cluster.await_datapath();
         };

@@ -60,7 +60,7 @@ fn add_service(rig: &Rig) {
     );
     bed.manifest("service.yaml", &objects);
     wait_for("the Service", || {
-        let table = rig.agent().namespace.run("nft list table inet viaduct");
+        let table = rig.agent().namespace.agent_table();
         table.contains(CLUSTER_IPS[0])
     });
 }
