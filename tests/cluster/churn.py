@@ -26,7 +26,7 @@ spec:
 # What a node's network consists of, without counters.
 NETWORK = ["ip -brief link", "ip route", "ip -6 route", "nft -s list table inet viaduct"]
 # The conntrack quota fills its sets with a random sample of all connections, the kubelet's too.
-SAMPLES = re.compile(r"(set quota_\w+ \{[^{}]*flags dynamic[^{}]*?)\s*elements = \{[^}]*\}")
+SAMPLES = re.compile(r"((?:set|map) quota_\w+ \{[^{}]*flags dynamic[^{}]*?)\s*elements = \{[^}]*\}")
 # Files that the router has open for a moment, and links of pods that stay.
 SPARE = 4
 
