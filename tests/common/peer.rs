@@ -155,12 +155,15 @@ impl Namespace {
             socket.set_tcp_nodelay(true)?;
         }
         socket.set_nonblocking(true)?;
+        // Socket load balancing leaves a socket with this option to DNAT.
+        socket.set_reuse_address(false)?;
         match socket.connect(&to.into()) {
             Err(error) if error.raw_os_error() != Some(nix::libc::EINPROGRESS) => {
                 return Err(error);
             }
             _ => socket.set_nonblocking(false)?,
         }
+        socket.set_reuse_address(source_port != 0)?;
         Ok(Flow {
             socket,
             transport,

@@ -17,6 +17,10 @@
 // The capacity of the session affinity map, and of each UDP map.
 #define MAX_LRU_ENTRIES 32768
 
+#define SOL_SOCKET 1
+#define SO_REUSEADDR 2
+#define SO_REUSEPORT 15
+
 #define ALLOW 1
 #define NSEC_PER_SEC 1000000000ULL
 // The number of attempts to read a Service entry that keeps changing.
@@ -224,12 +228,28 @@ static __always_inline bool select_backend(struct bpf_sock_addr *ctx, const stru
 	return select_random_backend(entry, backend);
 }
 
+// Returns whether another socket can be bound to this one's port. If both got the same backend,
+// the second connect() would fail, whereas DNAT changes a source port. Needs Linux 6.1.
+static __always_inline bool may_share_port(struct bpf_sock_addr *ctx)
+{
+	int reuses_address = 0, reuses_port = 0;
+
+	if (!ctx->sk->src_port)
+		return false;
+	bpf_getsockopt(ctx, SOL_SOCKET, SO_REUSEADDR, &reuses_address, sizeof(int));
+	bpf_getsockopt(ctx, SOL_SOCKET, SO_REUSEPORT, &reuses_port, sizeof(int));
+	return reuses_address || reuses_port;
+}
+
 static __always_inline bool connect_to_service(struct bpf_sock_addr *ctx, bool is_ipv6,
 					       const struct l4_addr *service,
 					       const struct service_map_entry *entry)
 {
 	struct socket_translation translation = { .service = *service };
 
+	// DNAT would not know the client's session affinity.
+	if (!entry->affinity_secs && may_share_port(ctx))
+		return false;
 	if (!select_backend(ctx, service, entry, &translation.backend))
 		return false;
 	// The socket may still have an entry from an earlier connect().

@@ -133,3 +133,23 @@ fn no_kind_of_socket_can_tell_it_from_dnat() {
     let uses_dnat = pods.map(|it| !it.run("nft list ruleset").contains("packets 0 "));
     assert_eq!(uses_dnat, [true, false]);
 }
+
+#[test]
+fn sockets_that_share_a_port_reach_one_backend() {
+    let mut bed = Testbed::new();
+    let pod = pod_with_dnat(&mut bed, "balanced");
+    let _sockets = node(&bed, "a", &[&pod], &services(&[2]));
+    let address = |text: &str| text.parse::<SocketAddr>().expect("an address").into();
+    pod.enter(|| {
+        for (source, shares_address) in [("0.0.0.0:7001", true), ("0.0.0.0:7002", false)] {
+            let _connected = TARGETS[0].map(|target| {
+                let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+                socket.set_reuse_address(shares_address).expect("an option");
+                socket.set_reuse_port(!shares_address).expect("an option");
+                socket.bind(&address(source)).expect("a shared port");
+                socket.connect(&address(target)).expect(target);
+                socket
+            });
+        }
+    });
+}
