@@ -125,12 +125,16 @@ impl fmt::Display for Offload {
 /// Returns whether a device strips VLAN tags, and cannot stop (`rx-vlan-offload: on [fixed]`).
 pub(crate) fn always_strips_vlan_tags(interface: &str) -> bool {
     const ETHTOOL_GFEATURES: u32 = 0x3a;
-    const NETIF_F_HW_VLAN_CTAG_RX: u32 = 1 << 8;
     // SAFETY: this is the layout of `struct ethtool_gfeatures` with one block, as its size says.
     let features = unsafe { ethtool(interface, [ETHTOOL_GFEATURES, 1, 0, 0, 0, 0]) };
-    features.is_ok_and(|[_, _, changeable, _, active, _]| {
-        active & !changeable & NETIF_F_HW_VLAN_CTAG_RX != 0
-    })
+    features.is_ok_and(has_fixed_rx_vlan)
+}
+
+/// Returns whether an `ETHTOOL_GFEATURES` reply with one block has `rxvlan` fixed on.
+const fn has_fixed_rx_vlan(reply: [u32; 6]) -> bool {
+    const NETIF_F_HW_VLAN_CTAG_RX: u32 = 1 << 8;
+    let [_, _, changeable, _, active, _] = reply;
+    active & !changeable & NETIF_F_HW_VLAN_CTAG_RX != 0
 }
 
 /// Makes a device write VLAN tags into the frames that it sends. Generic XDP at a veth's other end
@@ -197,4 +201,23 @@ pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Re
         run(set, data)?;
     }
     Ok(was)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_active_and_unchangeable_rxvlan_is_fixed_on() {
+        const RX: u32 = 0x100;
+        for (state, available, requested, active, expected) in [
+            ("on [fixed]", !RX, 0, RX, true),
+            ("on", RX, RX, u32::MAX, false),
+            ("off", RX, 0, !RX, false),
+            ("off [fixed]", 0, RX, !RX, false),
+        ] {
+            let reply = [0x3a, 2, available, requested, active, 0];
+            assert_eq!(has_fixed_rx_vlan(reply), expected, "{state}");
+        }
+    }
 }

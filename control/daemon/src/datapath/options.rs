@@ -83,14 +83,23 @@ fn hook(configured: Option<Hook>) -> AttachHook {
 
 /// Returns the underlay's hook. If that is tc although XDP was wanted, also returns the reason.
 fn underlay_hook(config: &Config) -> (AttachHook, Option<&'static str>) {
-    let underlay = &config.underlay;
     let may_use_tc = || capabilities::effective() & (1 << SYS_ADMIN) != 0;
+    choose_underlay_hook(config, may_use_tc, viaduct_router::xdp_obstacle)
+}
+
+/// Decides for [`underlay_hook`]. It queries the host only through the two functions.
+fn choose_underlay_hook(
+    config: &Config,
+    may_use_tc: impl Fn() -> bool,
+    xdp_obstacle: impl Fn(&str) -> Option<&'static str>,
+) -> (AttachHook, Option<&'static str>) {
+    let underlay = &config.underlay;
     let obstacle = match underlay.hook {
         Some(Hook::Xdp) if underlay.xdp == XdpMode::Generic || !may_use_tc() => None,
         None | Some(Hook::Tc) if !config.af_xdp.enabled => return (AttachHook::Tc, None),
         Some(Hook::Tc) => Some("underlay.hook selects tc"),
         _ if config.encryption.is_some() => Some("AF_XDP sockets would bypass encryption"),
-        _ => viaduct_router::xdp_obstacle(&underlay.interface),
+        _ => xdp_obstacle(&underlay.interface),
     };
     (
         obstacle.map_or(AttachHook::Xdp, |_| AttachHook::Tc),
@@ -244,5 +253,37 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             saved_sysctls: config.runtime.sysctls_path(&config.node.name),
             netns: current_netns(),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_underlay_that_xdp_cannot_serve_stays_at_tc_with_a_reason() {
+        const SWITCH: &str = "[af_xdp]\nenabled = true";
+        const ENCRYPTED: &str = "[af_xdp]\nenabled = true\n[encryption]";
+        const RX_VLAN: Option<&str> = Some("rx-vlan-offload is fixed on");
+        const BYPASS: Option<&str> = Some("AF_XDP sockets would bypass encryption");
+        let (xdp, tc) = (AttachHook::Xdp, AttachHook::Tc);
+        for (keys, may_use_tc, obstacle, expected) in [
+            ("", true, RX_VLAN, (tc, None)),
+            (SWITCH, true, None, (xdp, None)),
+            (SWITCH, true, RX_VLAN, (tc, RX_VLAN)),
+            (ENCRYPTED, true, None, (tc, BYPASS)),
+            ("hook = 'xdp'", true, RX_VLAN, (tc, RX_VLAN)),
+            ("hook = 'xdp'", false, RX_VLAN, (xdp, None)),
+            ("xdp = 'generic'", true, RX_VLAN, (xdp, None)),
+        ] {
+            let text = format!(
+                "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{keys}\n\
+                 [[networks]]\nname = 'default'\nvni = 1\n\
+                 pod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n"
+            );
+            let config = Config::parse(&text, "test").expect("valid");
+            let chosen = choose_underlay_hook(&config, || may_use_tc, |_| obstacle);
+            assert_eq!(chosen, expected, "{keys}");
+        }
     }
 }
