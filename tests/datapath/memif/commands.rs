@@ -1,0 +1,74 @@
+//! Tests of memif ports that `pod add` requests.
+
+use viaduct_router::memif::ClientOptions;
+
+use super::rig::{PORT, exchange, open};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, MEMIF_CONFIG, Pod, SMALL, TestAgent, TestAttachMode, Testbed,
+    Transport,
+};
+
+const NAME: &str = "by-command";
+
+fn setup() -> AgentSetup<'static> {
+    AgentSetup {
+        hooks: Some(TestAttachMode::FastPath),
+        workers: LONG_HEARTBEAT,
+        more: MEMIF_CONFIG,
+        ..AgentSetup::default()
+    }
+}
+
+fn add_pod(agent: &TestAgent, pod: &Pod, ports: &str) {
+    let (interface, netns, address) = (&pod.interface, &pod.namespace.name, pod.v4());
+    agent.assert_command(&format!(
+        "pod add --name {NAME} --interface {interface} --address {address} \
+         --netns /run/netns/{netns} --memif-ports {ports}"
+    ));
+}
+
+#[test]
+fn an_added_pod_has_memif_also_after_a_restart() {
+    add_and_restart(None);
+}
+
+#[test]
+#[ignore = "needs the binary of release 382db6d2: ./dev test mixed 382db6d2"]
+fn a_rollback_keeps_an_added_pod() {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    add_and_restart(Some(released));
+}
+
+/// Ends with a rollback to the `released` binary, if there is one.
+fn add_and_restart(released: Option<String>) {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (pod, near) = (bed.pod(&node, "app", 2), bed.pod(&node, "near", 3));
+    let mut agent = bed.agent_with(&node, &[&near], &[], &setup());
+    add_pod(&agent, &pod, &format!("udp:{PORT}"));
+    let mut app = bed.memif_app(&pod);
+    let _server = app.namespace.serve("app", &[PORT]);
+    let mut check = |agent: &TestAgent| {
+        near.namespace.await_ping(&pod.v4());
+        app.connect(&ClientOptions::default());
+        let mut flow = open(&near.namespace, Transport::Udp, &pod.v4(), PORT);
+        assert_eq!(exchange(&mut flow, SMALL).server, "app");
+        let (_, text) = agent.command("interfaces");
+        assert!(text.contains("connected: viaduct pktgen"), "{text}");
+    };
+    check(&agent);
+    agent.kill();
+    pod.namespace.await_no_memif_tap();
+    agent.start();
+    check(&agent);
+
+    if released.is_some() {
+        agent.stop();
+        agent.edit_config(MEMIF_CONFIG, "");
+        agent.program = released;
+        agent.start();
+        // Only the checkpoint has the name.
+        assert!(agent.query("ports").to_string().contains(NAME));
+        near.namespace.await_ping(&pod.v4());
+    }
+}
