@@ -147,6 +147,37 @@ fn large_clients_leave_room_and_pay_for_their_leases() {
 }
 
 #[test]
+fn regions_and_rings_have_the_documented_limits() {
+    let size: u64 = 1 << 20;
+    let budget = Budget {
+        limit: 256 << 20,
+        used: 0.into(),
+    };
+    let mut handshake = Handshake::new(&budget);
+    handshake.client = Some(String::new());
+    let mut accepts = |message: Message| {
+        let file = sealed_memory(size).unwrap().into();
+        handshake.handle(message, Some(file)).is_ok()
+    };
+    for index in 0..=8 {
+        assert_eq!(accepts(Message::AddRegion { index, size }), index < 8);
+    }
+    for from_client in [true, false] {
+        let ring = |index, log2_size| Message::AddRing {
+            from_client,
+            index,
+            region: 7,
+            offset: 0,
+            log2_size,
+        };
+        assert!(!accepts(ring(0, 15)));
+        for index in 0..=16 {
+            assert_eq!(accepts(ring(index, 14)), index < 16);
+        }
+    }
+}
+
+#[test]
 fn a_chain_over_the_limit_is_dropped_whole() {
     for (buffers, expected) in [(MAX_CHAIN, Some(0)), (MAX_CHAIN + 2, None)] {
         let file = memory();
