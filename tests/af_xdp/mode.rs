@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use nix::sched::{CpuSet, sched_getaffinity};
+use nix::unistd::Pid;
 use viaduct_api::ports::{Hook, XdpMode};
 
 use super::rig::{
@@ -9,7 +11,9 @@ use super::rig::{
     udp_round_trip,
 };
 use crate::common::nat_cluster::{SERVICE, SERVICES};
-use crate::common::{AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Topology, wait_for};
+use crate::common::{
+    AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Testbed, Topology, wait_for,
+};
 
 pub(super) fn cluster(attach: TestAttachMode) -> Topology<3> {
     let more = &format!("{SERVICES}policies = true");
@@ -144,6 +148,27 @@ fn flows_outlive_the_agent_and_return_to_the_workers() {
         Some(XdpMode::Native)
     );
     round_trip();
+}
+
+/// Without the restriction, the worker would get the last CPU.
+#[test]
+fn status_shows_the_attachment_and_a_cpu_of_the_agents_cpuset() {
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let first = (0..CpuSet::count()).find(|it| allowed.is_set(*it) == Ok(true));
+    let first = first.unwrap();
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let pod = bed.pod(&node, "web", 2);
+    let mut agent = bed.agent_with(&node, &[&pod], &[], &setup());
+    agent.stop();
+    agent.mount(&format!("taskset -cp {first} $$"));
+    agent.start();
+    wait_for("the mode and its reason", || {
+        let text = agent.command("status").1;
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        words.contains("AF_XDP for 1 of 1 pods (a veth keeps GSO only with generic XDP)")
+    });
+    assert_eq!(agent.status().af_xdp.unwrap().cpus, [first]);
 }
 
 /// Makes the underlay a device of this kind, and checks that it is attached at tc for `reason`.
