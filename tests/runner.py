@@ -47,8 +47,8 @@ VARIANTS = {
         "tests/fuzz/tests/hooks",
     ],
     # Other attach modes: see `TestAttachMode` in tests/common.
-    "VIADUCT_TEST_HOOKS=xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6"],
-    "VIADUCT_TEST_HOOKS=af-xdp": [*CORE, "networks"],
+    "VIADUCT_TEST_HOOKS=xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6", "audit_shows"],
+    "VIADUCT_TEST_HOOKS=af-xdp": [*CORE, "networks", "audit_shows"],
     "VIADUCT_TEST_HOOKS=tc": CORE,
     "VIADUCT_TEST_HOOKS=xdp-underlay": ["antispoof", "exceptions", "failover"],
     "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
