@@ -86,8 +86,8 @@ pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,
 };
 pub use sys::{
-    DeviceDriverInfo, device_driver_info, disable_tx_vlan_offload, netns_cookie, receive_pressure,
-    set_tcp_md5_key, trim_heap,
+    DeviceDriverInfo, denied_system_calls, device_driver_info, disable_tx_vlan_offload,
+    netns_cookie, receive_pressure, set_tcp_md5_key, trim_heap,
 };
 pub use tap::Tap;
 pub use tick::Tick;

@@ -4,10 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
+use nix::libc::{AF_XDP, CLONE_NEWNET, SYS_bpf, SYS_socket, SYS_unshare};
 use serde_json::Value;
 
 use crate::common::{
-    CLUSTER, LONG_HEARTBEAT, Namespace, Node, Testbed, vtep_mac, wait_for, write_key,
+    CLUSTER, LONG_HEARTBEAT, Namespace, Node, PYTHON, Testbed, script, vtep_mac, wait_for,
+    write_key,
 };
 
 /// Returns a configuration for node `name` that uses the testbed's directories. `more` is appended
@@ -277,6 +279,21 @@ fn missing_privileges_are_reported() {
         &elsewhere,
         &["is not in a BPF filesystem", "mount -t bpf"],
     );
+}
+
+#[test]
+fn system_calls_that_seccomp_denies_are_named() {
+    let mut bed = Testbed::new();
+    let a = node(&mut bed).namespace;
+    let text = config(&bed, "filtered", "");
+    for (number, argument, message) in [
+        (SYS_bpf, 0, "bpf fails"),
+        (SYS_socket, AF_XDP, "socket(AF_XDP) fails"),
+        (SYS_unshare, CLONE_NEWNET, "unshare fails"),
+    ] {
+        let wrapper = format!("{PYTHON} {} {number} {argument}", script("seccomp.py"));
+        assert_both_fail(&bed, &a, &wrapper, &text, &[message, "seccomp"]);
+    }
 }
 
 #[test]

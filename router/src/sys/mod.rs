@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 mod clock;
+mod denied;
 mod epoll;
 mod ethtool;
 mod interface;
@@ -14,6 +15,7 @@ use std::io;
 use socket2::{Domain, Socket, Type};
 
 pub(crate) use self::clock::{coarse_now, minimize_timer_slack, now, short_sleep};
+pub use self::denied::denied_system_calls;
 pub(crate) use self::epoll::Sleeper;
 pub(crate) use self::ethtool::{
     Channels, Offload, always_strips_vlan_tags, channels, is_veth, set_offload,

@@ -1,8 +1,8 @@
-//! Checks this process's capabilities, resource limits and available memory.
+//! Checks this process's capabilities, system calls, resource limits and available memory.
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 use viaduct_api::finding::Finding;
-use viaduct_router::{RouterOptions, TcRole};
+use viaduct_router::{RouterOptions, TcRole, denied_system_calls};
 
 use crate::process::capabilities::{self, BPF, IPC_LOCK, NET_ADMIN, NET_RAW, SYS_ADMIN};
 use crate::process::memory;
@@ -62,6 +62,18 @@ pub(crate) fn findings(options: &RouterOptions, pods: usize) -> Vec<Finding> {
         findings.extend(check_nofile_limit(options, pods, hard));
     }
     findings
+}
+
+/// Reports the system calls that fail although the process has its capabilities.
+pub(crate) fn check_system_calls(options: &RouterOptions) -> Vec<Finding> {
+    let denied = denied_system_calls(options.tc != TcRole::Disabled).into_iter();
+    let findings = denied.map(|(name, error)| {
+        Finding::error(format!(
+            "the system call {name} fails: {error}; check the seccomp profile, the AppArmor or \
+             SELinux policy, and the kernel's configuration"
+        ))
+    });
+    findings.collect()
 }
 
 fn check_memlock_limit(options: &RouterOptions, hard: u64) -> Option<Finding> {

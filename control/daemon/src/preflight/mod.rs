@@ -35,6 +35,10 @@ pub(crate) fn findings(config: &Config, running: bool) -> Vec<Finding> {
     let options = router_options(config);
     let pods = config.pods.len();
     let mut findings = limits::findings(&options, pods);
+    // A missing capability would fail the same calls.
+    if !running && !findings.iter().any(Finding::is_error) {
+        findings.extend(limits::check_system_calls(&options));
+    }
     let refused = |e: viaduct_router::RouterError| Finding::error(e.to_string());
     findings.extend(options.check().err().map(refused));
     findings.extend(viaduct_router::check_tun().err().map(refused));
