@@ -7,7 +7,9 @@ use serde_json::json;
 
 use super::rig::{POOL, WEB, await_established, await_problem, peer, service, sessions};
 use super::routers::Router;
-use crate::common::{AgentSetup, Process, TopologyBuilder, local_api_config};
+use crate::common::{
+    AgentSetup, Process, TestAgent, Testbed, TopologyBuilder, local_api_config, wait_for,
+};
 
 #[test]
 fn peers_without_a_session_lose_their_routes() {
@@ -46,6 +48,20 @@ fn peers_without_a_session_lose_their_routes() {
     router.await_next_hops(&WEB, &[]);
 }
 
+/// Starts a stopped agent with an unreachable API server instead of its manifests.
+fn start_without_api_server(agent: &TestAgent, bed: &Testbed) -> Process {
+    let manifests = format!(
+        "[kubernetes]\nmanifests = \"{}\"\n",
+        bed.manifests().display()
+    );
+    let config = fs::read_to_string(&agent.file).expect("a file");
+    let servers = local_api_config(bed.directory.path());
+    fs::write(&agent.file, config.replace(&manifests, &servers)).expect("a file");
+    let mut command = agent.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
+    command.args(["run", "--config"]).arg(&agent.file);
+    Process::start(command)
+}
+
 #[test]
 fn without_cache_and_api_server_the_stored_routes_resume() {
     let hosts = TopologyBuilder::<1>::new();
@@ -63,18 +79,33 @@ fn without_cache_and_api_server_the_stored_routes_resume() {
     let fixture = include_str!("../compat/version-1-routes.bgp").replace("BOOT_ID", boot_id.trim());
     assert_eq!(stored.expect("a file"), fixture.trim());
 
-    let manifests = format!(
-        "[kubernetes]\nmanifests = \"{}\"\n",
-        bed.manifests().display()
-    );
-    let config = fs::read_to_string(&agent.file).expect("a file");
-    let servers = local_api_config(bed.directory.path());
-    fs::write(&agent.file, config.replace(&manifests, &servers)).expect("a file");
-    let mut command = agent.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
-    command.args(["run", "--config"]).arg(&agent.file);
-    let _waiting = Process::start(command);
+    let _waiting = start_without_api_server(agent, bed);
     router.await_next_hops(&WEB, &[1]);
     assert!(router.paths(WEB[1]).contains("(1,1)"));
+}
+
+#[test]
+fn without_the_nftables_table_only_the_pod_cidrs_resume() {
+    let hosts = TopologyBuilder::<1>::new();
+    let router = Router::bird(&hosts.bed, &hosts.outside, &["192.0.2.1 as 65001"]);
+    service(&hosts.bed, "web", 7, "Cluster");
+    let peer = peer("192.0.2.50", 65001, "graceful_restart = false");
+    let keys = format!(
+        "{POOL}{peer}[[bgp.advertisements]]\npod_cidrs = true\n\
+         [[bgp.advertisements]]\nip_address_pools = ['routed']\n"
+    );
+    let mut cluster = hosts.start_with_keys([], &keys);
+    let ([agent], bed) = (&mut cluster.agents, &cluster.bed);
+    // The two routes have equal attributes, so one UPDATE has both.
+    let prefixes = ["10.244.1.0/24", WEB[0]];
+    let is_routed = |prefix: &str| router.paths(prefix).contains("192.0.2.1");
+    wait_for("the routes", || prefixes.map(is_routed) == [true; 2]);
+    agent.stop();
+    wait_for("their removal", || prefixes.map(is_routed) == [false; 2]);
+    agent.namespace.run("nft flush ruleset");
+    let _waiting = start_without_api_server(agent, bed);
+    wait_for("the podCIDR", || is_routed(prefixes[0]));
+    assert!(!is_routed(WEB[0]));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use viaduct_bgp::{Peer, Routes, Speaker, bfd};
@@ -70,14 +71,21 @@ impl BgpManager {
         })))
     }
 
-    /// Announces the previous agent's routes to the peers that are still configured.
-    pub(crate) fn resume(&self, config: &Config) {
+    /// Announces the previous agent's routes to the peers that are still configured. Omits the
+    /// pools' routes unless the kernel `has_services`.
+    pub(crate) fn resume(&self, config: &Config, has_services: bool) {
+        let is_in_pool = |prefix: &IpNet| {
+            let pools = config.load_balancer.iter().flat_map(|it| &it.pools);
+            let mut ranges = pools.flat_map(|it| &it.addresses);
+            ranges.any(|it| (it.0..=it.1).contains(&prefix.addr()))
+        };
         let mut sessions = self.lock();
         let peers = || config.bgp.iter().flat_map(|it| &it.peers);
-        let stored = sessions
-            .announced
-            .iter()
-            .map(|it| (it.peer.clone(), Arc::new(it.routes())));
+        let stored = sessions.announced.iter().map(|it| {
+            let mut routes = it.routes();
+            routes.retain(|prefix, _| has_services || !is_in_pool(prefix));
+            (it.peer.clone(), Arc::new(routes))
+        });
         let resumed = stored.filter(|(peer, routes)| {
             !routes.is_empty() && peers().any(|it| it.address == peer.address)
         });

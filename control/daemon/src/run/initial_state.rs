@@ -9,6 +9,7 @@ use viaduct_config::Config;
 use viaduct_gossip::{Gossip, NodeIdentity};
 use viaduct_kubernetes::ClusterState;
 use viaduct_netlink::Kernel;
+use viaduct_nftables::query::table_comment;
 use viaduct_reconciler::{AgentOptions, UnderlayAddresses, has_fallback};
 
 use crate::bgp::BgpManager;
@@ -50,7 +51,9 @@ pub(super) async fn await_cluster(
     let known = cluster.states.borrow().synced;
     let inherits = config.has_api_servers() && !known && has_fallback(&Kernel::open()?).await?;
     if inherits {
-        bgp.resume(config);
+        // kube-proxy's Services need no table of ours.
+        let lacks_services = config.services && matches!(table_comment().await, Ok(None));
+        bgp.resume(config, !lacks_services);
     }
     if inherits && (config.services || config.policies) {
         tracing::warn!(
