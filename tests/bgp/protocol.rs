@@ -55,4 +55,14 @@ fn next_hops_are_on_the_routers_link() {
         wait_for(next_hop, || router.paths(prefix).contains(next_hop));
     }
     assert!(!agent.problems_text().contains("may reject"));
+
+    // The session outlives the underlay, so only the node can withdraw the routes.
+    let [node] = &cluster.nodes;
+    for (state, is_routed) in [("down", false), ("up", true)] {
+        node.switch
+            .run(&format!("ip link set {} {state}", node.switch_port));
+        wait_for(state, || {
+            WEB.map(|it| router.paths(it).contains("via ")) == [is_routed; 2]
+        });
+    }
 }
