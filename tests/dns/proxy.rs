@@ -321,9 +321,8 @@ fn an_address_in_use_admits_new_connections() {
     assert!(app.gets_reply(Tcp, "203.0.113.1", 8080));
 }
 
-#[test]
-fn a_pod_can_have_4096_pending_queries() {
-    const LIMIT: u16 = 4096;
+/// Returns a cluster with a domain rule, a socket of the selected pod, and the DNS pod's socket.
+fn proxied_sockets() -> (Topology<3>, [UdpSocket; 2]) {
     let cluster = Topology::with_kube_dns("");
     let [app, other, _] = &cluster.pods;
     let [client, server] = [(app, 0), (other, 53)].map(|(pod, port)| {
@@ -340,6 +339,37 @@ fn a_pod_can_have_4096_pending_queries() {
     app.namespace.await_ping(&other.v4());
     cluster.bed.write_kube_dns(&[other]);
     cluster.allow_domains("", &["*.example.com"]);
+    (cluster, [client, server])
+}
+
+#[test]
+fn queries_and_responses_keep_their_bytes() {
+    const QUESTION: &[u8] = b"\x01A\x07eXample\x03com\0\0\x01\0\x01";
+    // An address with a TTL below the proxy's minimum.
+    const ANSWER: &[u8] = b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04\xcb\0\x71\x01";
+    // An OPT record with the DO bit and a cookie.
+    const EDNS: &[u8] = b"\0\0\x29\x04\xd0\0\0\x80\0\0\x0c\0\x0a\0\x08anything";
+    // The headers after the ID. Both have the AD and CD bits.
+    const QUERY: &[u8] = b"\x01\x30\0\x01\0\0\0\0\0\x01";
+    const RESPONSE: &[u8] = b"\x85\xb0\0\x01\0\x01\0\0\0\x01";
+    const ID: &[u8] = b"id";
+    let (_cluster, [client, server]) = proxied_sockets();
+    let query = [ID, QUERY, QUESTION, EDNS].concat();
+    client.send_to(&query, (KUBE_DNS[0], 53)).expect("sent");
+    let mut buffer = [0_u8; 512];
+    let (length, sender) = server.recv_from(&mut buffer).expect("a query");
+    assert_eq!(buffer[2..length], query[2..]);
+    let response = |id: &[u8]| [id, RESPONSE, QUESTION, ANSWER, EDNS].concat();
+    let sent = response(&buffer[..2]);
+    server.send_to(&sent, sender).expect("sent");
+    let length = client.recv(&mut buffer).expect("a response");
+    assert_eq!(buffer[..length].to_vec(), response(ID));
+}
+
+#[test]
+fn a_pod_can_have_4096_pending_queries() {
+    const LIMIT: u16 = 4096;
+    let (_cluster, [client, server]) = proxied_sockets();
     let send = |id: u16| {
         let query = [
             &id.to_be_bytes()[..],
