@@ -167,6 +167,43 @@ fn a_granted_container_sends_from_its_prefixes_under_its_policies() {
 }
 
 #[test]
+fn deny_rules_cover_the_granted_sources_of_a_pod() {
+    let more = format!("policies = true\n{}", grant("shop/veth-v*"));
+    let cluster =
+        TopologyBuilder::<2>::new().start_with_cni(PODS, &setup(&more, None), |_| json!({}));
+    let [vpn, near, far] = &cluster.pods;
+    let granted = route_to_vpn(&cluster.nodes[0].namespace, vpn);
+    await_exchange(&granted, &own(near), GRANTED);
+    await_exchange(&granted, &own(far), GATEWAY);
+    await_exchange(&own(near), &granted, [&near.v4(), &near.v6()]);
+
+    let pods = |operator: &str| {
+        let app = json!({ "key": "app", "operator": operator, "values": ["vpn"] });
+        json!({ "pods": { "namespaceSelector": {}, "podSelector": { "matchExpressions": [app] } } })
+    };
+    let policy = json!({
+        "apiVersion": "policy.networking.k8s.io/v1beta1", "kind": "ClusterNetworkPolicy",
+        "metadata": { "name": "no-vpn" },
+        "spec": {
+            "tier": "Admin", "priority": 1, "subject": pods("NotIn"),
+            "ingress": [{ "action": "Deny", "from": [pods("In")] }],
+            "egress": [{ "action": "Deny", "to": [pods("In")] }],
+        },
+    });
+    cluster.bed.manifest("policy.yaml", &policy.to_string());
+    for (from, to) in [
+        (&granted, &own(near)),
+        (&granted, &own(far)),
+        (&own(near), &granted),
+    ] {
+        wait_for(&format!("{:?} to lose {:?}", from.1, to.1), || {
+            exchange(from, to).0.is_empty()
+        });
+    }
+    await_exchange(&own(near), &own(far), [&near.v4(), &near.v6()]);
+}
+
+#[test]
 fn grants_hold_in_the_other_attach_modes() {
     let more = format!("policies = true\nservices = true\n{}", grant("veth-vpn"));
     for hooks in [

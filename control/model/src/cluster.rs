@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use crate::cilium::CiliumObjects;
 use crate::cluster_network_policy::ClusterPolicy;
 use crate::endpoint_slice::EndpointSlice;
+use crate::granted_pod::GrantedPod;
 use crate::ingress::IngressObjects;
 use crate::namespace::Namespace;
 use crate::network_policy::NetworkPolicy;
@@ -50,6 +51,8 @@ pub struct Cluster {
     pub pod_cidrs: Arc<[IpNet]>,
     /// This node's name and its interfaces' addresses, which its Node may not list.
     pub host: (String, Vec<IpAddr>),
+    /// The pods that have source grants, from the configuration.
+    pub granted_pods: Arc<[GrantedPod]>,
 }
 
 fn filtered<K: Ord + Clone, V>(

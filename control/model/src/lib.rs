@@ -20,6 +20,7 @@ mod cluster_network_policy;
 mod endpoint_index;
 mod endpoint_slice;
 mod gateway;
+mod granted_pod;
 mod ingress;
 pub mod intern;
 mod named_port;
@@ -56,6 +57,7 @@ pub use gateway::{
     RouteKind, RouteSpec, RouteStatus, RouteTimeouts, StatusAddress, StreamRule, SubjectAltName,
     TcpRoute, TlsPolicySpec, TlsRoute, TlsValidation, UdpRoute, UrlRewriteFilter, ValueMatch,
 };
+pub use granted_pod::GrantedPod;
 pub use ingress::{
     CaBundle, Certificate, HostRule, INGRESS_SERVICE, Ingress, IngressClass, IngressObjects,
     IngressTls, PathRule, ServicePortRef, Target as WebTarget,

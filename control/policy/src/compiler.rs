@@ -2,8 +2,9 @@
 //! documents.
 
 mod cilium;
+mod grants;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -213,10 +214,12 @@ impl<'a> SelectingPolicies<'a> {
     fn rules(&self, compiler: &mut SubjectCompiler<'_>) -> Option<Arc<DirectionRules>> {
         let side = compiler.direction;
         let (mut first, mut last) = (Vec::new(), Vec::new());
+        let mut decided = [BTreeSet::new(), BTreeSet::new()];
         for (name, policy) in &self.cluster_wide {
+            let decided = &mut decided[usize::from(policy.tier == Tier::Baseline)];
             let rules = side.select(&policy.ingress, &policy.egress);
             for (index, rule) in rules.iter().enumerate() {
-                let mut about = compiler.standard(&rule.about);
+                let mut about = compiler.tier_rule(rule, decided);
                 if rule.action == PolicyAction::Deny {
                     let by = rule.describe(name, side.name(), index + 1);
                     for it in &mut about {

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_ir::{PodSets, Protocol, changes};
+use viaduct_ir::{PodSets, PolicyPeers, Protocol, RuleMatch, changes};
 use viaduct_model::{
-    Cluster, DNS_SERVICE, EndpointSlice, Labels, NAMESPACE_NAME_LABEL, NamedPort, Namespace, Node,
-    ObjectName, Objects, Pod, RulePeer, Selector,
+    Cluster, DNS_SERVICE, EndpointSlice, GrantedPod, Labels, NAMESPACE_NAME_LABEL, NamedPort,
+    Namespace, Node, ObjectName, Objects, Pod, RulePeer, Selector,
 };
 
 use crate::address_ranges::AddressRanges;
@@ -165,7 +165,8 @@ pub(crate) struct PodIndex {
     sets: BTreeMap<Arc<str>, PodSetEntry>,
     members: PodSets,
     named_ports: BTreeMap<String, NamedPortEntry>,
-    nodes: Objects<String, Node>,
+    pub(crate) nodes: Objects<String, Node>,
+    granted_pods: Arc<[GrantedPod]>,
     /// The nodes' source addresses. A node sends to remote pods from an address in its own podCIDR.
     node_sources: Vec<NodeSource>,
     pub(crate) name_servers: Arc<[IpAddr]>,
@@ -248,6 +249,19 @@ impl PodIndex {
             .map(|it| it.overlay_ip)
     }
 
+    /// Returns the pods with source grants that are in one of the pod sets of `rule`.
+    pub(crate) fn granted_peers(&self, rule: &RuleMatch) -> Vec<&GrantedPod> {
+        let is_peer = |granted: &&GrantedPod| {
+            let mut sets = rule.peers.iter().filter_map(|peers| match peers {
+                PolicyPeers::Pods(key) => self.sets.get(key),
+                _ => None,
+            });
+            let (namespace, pod) = (&granted.name.namespace, &granted.pod);
+            sets.any(|it| !it.addresses_of(namespace, pod, &self.labels).is_empty())
+        };
+        self.granted_pods.iter().filter(is_peer).collect()
+    }
+
     /// Returns whether any Node object has a podCIDR.
     pub(crate) fn has_nodes(&self) -> bool {
         self.nodes.values().any(|it| !it.prefixes.is_empty())
@@ -273,6 +287,8 @@ impl PodIndex {
         let other_nodes = nodes != self.nodes;
         let mut other_senders = (other_nodes || other_host) && self.gateways.update_nodes(cluster);
         other_senders |= self.gateways.update_pods([&self.all, &cluster.pods]);
+        other_senders |= self.granted_pods != cluster.granted_pods;
+        self.granted_pods.clone_from(&cluster.granted_pods);
         let slices = std::mem::replace(&mut self.slices, cluster.slices.clone());
         for (key, namespaces) in &self.endpoint_sets {
             if other_cidrs
@@ -306,6 +322,7 @@ impl PodIndex {
                 dns_pods: take(&mut self.dns_pods),
                 host: take(&mut self.host),
                 gateways: take(&mut self.gateways),
+                granted_pods: take(&mut self.granted_pods),
                 slices: take(&mut self.slices),
                 pod_cidrs: take(&mut self.pod_cidrs),
                 namespaces,

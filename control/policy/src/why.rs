@@ -1,6 +1,7 @@
 //! Explains the policy verdict on a connection. It lists the policies that select each end of the
 //! connection, and the result of each policy.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -359,12 +360,17 @@ impl EndEvaluator<'_> {
     /// Returns the first rule in `tier` that matches the connection.
     fn decision(&mut self, tier: Tier) -> Option<TierDecision> {
         let (direction, name, pod) = self.end;
+        let mut decided = BTreeSet::new();
         for (policy, it) in in_evaluation_order(&self.cluster.cluster_policies) {
             if it.tier != tier || !RuleCompiler(self.sets).is_subject(it, name, pod) {
                 continue;
             }
             let rules = direction.select(&it.ingress, &it.egress);
-            if let Some(index) = rules.iter().position(|rule| self.rule_matches(&rule.about)) {
+            let first = rules.iter().position(|rule| {
+                let compiled = self.compiler().tier_rule(rule, &mut decided);
+                compiled.iter().any(|it| self.matches(it))
+            });
+            if let Some(index) = first {
                 return Some(TierDecision {
                     policy: policy.clone(),
                     rule: index + 1,

@@ -20,7 +20,7 @@ use crate::domains::DomainPolicies;
 use crate::kubernetes::dns_discovery::{CacheCandidates, DnsServices};
 use crate::kubernetes::dns_service::{self, DnsFailover};
 use crate::load_balancer::AddressAssigner;
-use crate::policy::{AddressReuseTracker, LocalPodAddresses, host_entity};
+use crate::policy::{AddressReuseTracker, LocalPodAddresses, granted_pods, host_entity};
 use crate::state::desired::DesiredState;
 use crate::state::local_pods::labelled_pods;
 
@@ -162,6 +162,7 @@ impl ClusterCompiler {
         );
         let host = self.host.get_or_insert_with(|| host_entity(config));
         cluster.host = (config.node.name.clone(), host.clone());
+        cluster.granted_pods = granted_pods(config, &cluster);
         let known = &mut self.policies;
         let mut policies = known.update(&cluster, &config.node.name).clone();
         let closed = Arc::new(Isolation::deny_all());

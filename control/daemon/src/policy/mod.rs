@@ -3,6 +3,7 @@
 //! CNI assigns a pod's addresses before they appear in its Pod object, so local records take
 //! precedence.
 
+mod grants;
 mod node_addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use viaduct_config::{Config, UnknownPodPolicy};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Pod, PodSubset};
 
+pub(crate) use self::grants::granted_pods;
 pub(crate) use self::node_addresses::{NodeAddresses, host_addresses, host_entity};
 use crate::kubernetes::dns_discovery::CacheCandidates;
 use crate::kubernetes::dns_service::DnsFailover;
@@ -236,6 +238,7 @@ pub(crate) fn policy_view(
     let caches = CacheCandidates::read().unwrap_or_default();
     caches.apply_to(&mut cluster, config, others.update(config, &state.cluster));
     cluster.host = (config.node.name.clone(), host_entity(config));
+    cluster.granted_pods = granted_pods(config, &cluster);
     let mut view = PolicyView::from(cluster);
     view.nodes.add_routes(&merged.wanted);
     view.nodes.set_local(config, host_addresses());

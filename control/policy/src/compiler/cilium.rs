@@ -1,6 +1,7 @@
 //! Compiles the rules of Cilium's policies. They share a tier with NetworkPolicies, in which their
 //! deny rules come first.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -137,6 +138,9 @@ impl SubjectCompiler<'_> {
                 icmp_types: rule.icmp_types.clone(),
                 ..it
             }));
+        }
+        if denies {
+            self.include_granted_sources(&mut all, &BTreeSet::new());
         }
         all
     }

@@ -1,6 +1,8 @@
 //! Tests ClusterNetworkPolicies combined with NetworkPolicies, against a reference implementation
 //! that reads their JSON.
 
+use viaduct_model::{GrantedPod, ObjectName};
+
 use super::*;
 
 /// The name and address of the only test node that has labels.
@@ -222,4 +224,55 @@ fn unsupported_rules_fail_closed() {
     }
     let (found, mistakes) = policy(unknown(), "Deny", everybody());
     assert!(is_open(&found) && mistakes == 1, "a policy about nobody");
+}
+
+#[test]
+fn deny_rules_cover_the_granted_sources_of_their_peers() {
+    let peer = |app: &str| {
+        let labels = json!({ "matchLabels": { "app": app } });
+        json!([{ "pods": { "namespaceSelector": {}, "podSelector": labels } }])
+    };
+    let deny_all = json!({ "action": "Deny", "from": [{ "namespaces": {} }] });
+    let rule = |action: &str, app: &str| json!({ "action": action, "from": peer(app) });
+    for (rules, is_open) in [
+        (json!([rule("Deny", "db")]), false),
+        (json!([rule("Deny", "web")]), true),
+        (json!([rule("Pass", "db"), deny_all]), true),
+        (json!([rule("Pass", "web"), deny_all]), false),
+    ] {
+        let spec = json!({
+            "tier": "Admin", "priority": 1, "subject": { "namespaces": {} }, "ingress": rules,
+        });
+        let mut cluster = with_cluster_wide(&[], &[spec]);
+        let name = |name: &str, namespace: &str| ObjectName {
+            namespace: namespace.into(),
+            name: name.into(),
+        };
+        // This pod has the gateway address of node `b`.
+        cluster.pods.remove(&name("pod-3", "shop"));
+        let mut compiler = PolicyCompiler::default();
+        compiler.update(&cluster, "a");
+        // A pod with the label `app: db` on node `b`. The second prefix has that node's address.
+        let db = name("pod-4", "bank");
+        let prefixes = ["10.8.0.0/24", "192.0.2.0/24"].map(|it| it.parse().expect("a prefix"));
+        let granted = GrantedPod {
+            pod: Arc::clone(&cluster.pods[&db]),
+            name: db,
+            prefixes: prefixes.to_vec(),
+        };
+        cluster.granted_pods = vec![granted].into();
+        let found = compiler.update(&cluster, "a");
+        for (client, wanted) in [
+            ("10.8.0.2", is_open),
+            ("10.244.2.1", is_open),
+            ("10.8.1.2", true),
+            ("192.0.2.2", true),
+        ] {
+            let verdicts = [
+                allows(found, client, "10.244.1.1", 80),
+                why_allows(&cluster, client, "10.244.1.1", 80),
+            ];
+            assert_eq!(verdicts, [wanted; 2], "{client} under {rules}");
+        }
+    }
 }
