@@ -125,6 +125,19 @@ fn check_grant(mut cluster: Topology<3, 2>) {
     await_exchange(&granted, &own(near), GRANTED);
     assert_dropped(&granted, &own(far));
     assert_dropped(&own(near), &granted);
+    for (from, to, verdict) in [
+        (GRANTED[0], &*near.v4(), "allowed"),
+        (GRANTED[0], &*far.v4(), "denied"),
+        (&*near.v4(), GRANTED[0], "denied"),
+    ] {
+        let (_, why) = agent.command(&format!("policy why {from} {to} 53/udp"));
+        assert!(why.starts_with(verdict), "{why}");
+        let (_, explained) = agent.command(&format!("explain --from {from} --to {to}"));
+        assert!(
+            explained.contains("source grant 10.8.0.0/24"),
+            "{explained}"
+        );
+    }
     allow("near", "far");
     await_exchange(&granted, &own(far), GATEWAY);
 

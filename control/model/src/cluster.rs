@@ -78,6 +78,16 @@ impl Cluster {
             .any(|it| *it.namespace != *DNS_SERVICE[0])
     }
 
+    /// Returns a pod that may send from `address` by a grant, preferably one of this node.
+    pub fn granted_pod(&self, address: IpAddr) -> Option<&GrantedPod> {
+        let has_address = |granted: &&GrantedPod| {
+            let mut prefixes = granted.prefixes.iter();
+            prefixes.any(|it| it.contains(&address) && !GrantedPod::is_refused(it, &self.nodes))
+        };
+        let holders = self.granted_pods.iter().filter(has_address);
+        holders.min_by_key(|it| !it.pod.is_on(&self.host.0))
+    }
+
     /// Returns a copy without the audit-only policies.
     #[must_use]
     pub fn with_enforced_policies(&self) -> Self {

@@ -118,6 +118,10 @@ impl PacketTemplate<'_> {
     fn explain(&self, from: &str, to: &str) -> anyhow::Result<Explanation> {
         let (inputs, directory) = (self.inputs, self.directory);
         let (source, target) = self.resolve_endpoints(from, to)?;
+        inputs.ensure_not_granted(source)?;
+        if let ExplainTarget::Address(address) = &target {
+            inputs.ensure_not_granted(*address)?;
+        }
         let network = network_of(directory, inputs.view, source, target.address());
         let location = directory.locate(&network, source);
         match location {
@@ -383,6 +387,20 @@ impl ExplainInputs<'_> {
         FrameSimulation { frame, datapath }
     }
 
+    /// Fails if a local pod has a grant for `address`. The FIB knows neither such a source nor the
+    /// operator's route to it.
+    fn ensure_not_granted(&self, address: IpAddr) -> anyhow::Result<()> {
+        let ports = &self.view.state.merged.wanted.ports;
+        let mut prefixes = ports.iter().flat_map(|it| &it.granted_sources);
+        if let Some(prefix) = prefixes.find(|it| it.contains(&address)) {
+            bail!(
+                "{address} is in the source grant {prefix}: the kernel routes its packets (see \
+                 `ip route get`), and `viaduct policy why` has the policies' verdict"
+            );
+        }
+        Ok(())
+    }
+
     fn network(&self, name: &str) -> anyhow::Result<NetworkId> {
         let networks = &self.view.state.desired.config().networks;
         let at = networks.iter().position(|network| network.name == name);
@@ -414,5 +432,9 @@ fn explain_frame(
         let restored = (ingress == PortId::UNDERLAY).then(restore).flatten();
         restored.or_else(|| Some(frame.to_vec()))
     });
+    if let Some(packet) = (simulation.frame.as_ref()).and_then(|it| it.1.packet.as_ref()) {
+        inputs.ensure_not_granted(packet.src)?;
+        inputs.ensure_not_granted(packet.dst)?;
+    }
     Ok(ExplainCase::new(inputs, directory, &network, ingress).finish(&simulation))
 }

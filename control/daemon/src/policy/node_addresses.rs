@@ -142,6 +142,12 @@ impl NodeAddresses {
         Some(self.nodes.get(node)?.first_prefix(ipv6)?.network())
     }
 
+    /// Returns the gateway address from which a pod's granted sources reach a pod on another node.
+    pub(crate) fn gateway_source(&self, from: &Pod, to: &Pod, ipv6: bool) -> Option<IpAddr> {
+        let node = Some(self.node_of(from)).filter(|it| *it != self.node_of(to))?;
+        gateway_address(&self.nodes.get(node)?.prefixes, ipv6)
+    }
+
     /// Evaluates the policies of `cluster` at both ends of a connection.
     pub(crate) fn evaluate(
         &self,

@@ -10,7 +10,7 @@ use viaduct_api::policy::{
 };
 use viaduct_ir::{PolicyAction, Protocol, ResolvedName};
 use viaduct_model::workload::is_stable_label;
-use viaduct_model::{Cluster, Labels, ObjectName, Pod};
+use viaduct_model::{Cluster, GrantedPod, Labels, ObjectName, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, TierDecision};
 use viaduct_process::escape;
 
@@ -64,15 +64,22 @@ impl PolicyView {
         {
             from.address = overlay;
         }
+        let grants = [from.address, to.address].map(|it| cluster.granted_pod(it));
+        if let Some((client, server)) = grants[0].zip(server)
+            && let Some(gateway) = nodes.gateway_source(&client.pod, server, to.address.is_ipv6())
+        {
+            from.address = gateway;
+        }
         let connection = Connection {
             from,
             to,
             port,
             names,
         };
-        let evaluations = nodes.evaluate(&cluster.with_enforced_policies(), &connection);
+        let evaluated = with_granted_pods(connection.clone(), grants);
+        let evaluations = nodes.evaluate(&cluster.with_enforced_policies(), &evaluated);
         let allowed = |ends: &[PolicyEvaluation]| ends.iter().all(PolicyEvaluation::allows);
-        let audit = (cluster.has_audit_policies()).then(|| nodes.evaluate(cluster, &connection));
+        let audit = (cluster.has_audit_policies()).then(|| nodes.evaluate(cluster, &evaluated));
         let ends = evaluations.iter().map(|it| {
             let mut end = end_verdict(cluster, &connection, it);
             // An `ipBlock` is no way to allow a name.
@@ -132,6 +139,15 @@ impl PolicyView {
             Some(format!("a hostPort of {name}"))
         })
     }
+}
+
+/// Gives each granted address its pod, whose policies apply to it. Suggested rules must not use
+/// the result, because no allow rule matches such an address by its pod.
+fn with_granted_pods(mut connection: Connection, grants: [Option<&GrantedPod>; 2]) -> Connection {
+    let [client, server] = grants.map(|it| it.map(|granted| granted.name.clone()));
+    connection.from.pod = connection.from.pod.or(client);
+    connection.to.pod = connection.to.pod.or(server);
+    connection
 }
 
 fn end_verdict(cluster: &Cluster, connection: &Connection, it: &PolicyEvaluation) -> EndVerdict {
