@@ -197,7 +197,8 @@ impl EncryptionPrograms {
         let counters = counters.ok_or_else(|| cannot_load(&ProgramError::NotLoaded))?;
         let counters = PerCpuArray::try_from(counters).map_err(|e| cannot_load(&e))?;
         let deadline = DeadlineMap(BpfMap::from_ebpf(&mut ebpf, "deadline")?);
-        let queues = BpfMap::from_ebpf(&mut ebpf, "queues")?;
+        let queues =
+            BpfMap::from_ebpf(&mut ebpf, "queues")?.with_counted_gauge("encryption/queues");
         let programs = Self {
             queues: QueueMap(Arc::new(Mutex::new(queues))),
             underlay: BpfMap::from_ebpf(&mut ebpf, "underlay")?,

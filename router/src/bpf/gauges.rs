@@ -54,7 +54,7 @@ impl MapGauge {
         gauges.collect()
     }
 
-    /// Registers a gauge for a hash map to which only the programs add.
+    /// Registers a gauge for a hash map whose entries are counted in the kernel.
     pub(super) fn counted(name: &str, fd: BorrowedFd<'_>) -> Option<Arc<Self>> {
         let own_fd = || fd.try_clone_to_owned().ok();
         let info = MapData::from_fd(own_fd()?).ok()?.info().ok()?;
@@ -89,7 +89,7 @@ impl MapGauge {
         gauges().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Counts the entries of the maps to which only the programs add. Blocks while it reads them.
+    /// Counts the entries of the maps whose owners set no gauge. Blocks while it reads them.
     pub fn count_entries() {
         for gauge in Self::all() {
             if let Some(Ok(entries)) = gauge.counted.as_ref().map(CountedMap::count) {

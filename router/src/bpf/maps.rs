@@ -35,6 +35,7 @@ pub(crate) struct BpfMap<K, V> {
     map: MapData,
     pub(super) capacity: u32,
     types: PhantomData<(K, V)>,
+    _gauge: Option<Arc<MapGauge>>,
 }
 
 fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -196,7 +197,17 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
             map,
             capacity: info.max_entries(),
             types: PhantomData,
+            _gauge: None,
         })
+    }
+
+    /// Registers a gauge, for a hash map without a mirror. `path` is [`MapGauge::name`].
+    pub(super) fn with_counted_gauge(self, path: &str) -> Self {
+        let gauge = MapGauge::counted(path, self.map.fd().as_fd());
+        Self {
+            _gauge: gauge,
+            ..self
+        }
     }
 
     /// Adds or replaces an entry.
@@ -404,7 +415,8 @@ impl SteeringMaps {
             overlays: MirroredHash::from_ebpf(ebpf, "overlays")?,
             interlocked: MirroredHash::from_ebpf(ebpf, "interlocked")?,
             policers: MirroredHash::from_ebpf(ebpf, "policers")?,
-            policer_states: BpfMap::from_ebpf(ebpf, "policer_states")?,
+            policer_states: BpfMap::from_ebpf(ebpf, "policer_states")?
+                .with_counted_gauge("policer_states"),
         })
     }
 

@@ -8,6 +8,7 @@ use libbpf_rs::{MapCore, MapFlags, Object, OpenObject};
 use zerocopy::{FromZeros, IntoBytes};
 
 use super::BpfDatapath;
+use super::gauges::MapGauge;
 use super::libbpf::SharedMaps;
 
 pub(super) const SHARED_MAPS: [&str; 19] = [
@@ -106,13 +107,15 @@ impl BpfDatapath {
     }
 }
 
-/// Loads the program that steers between a TAP device and an interface.
+/// Loads the program that steers between a TAP device and an interface. Also returns the gauge of
+/// its map, whose name has `host_ifindex`, because each pod has its own.
 pub(crate) fn load_memif_steering(
     tap: u32,
     interface: u32,
     to_ingress: bool,
     port_bits: &[u8],
-) -> Result<OwnedFd, String> {
+    host_ifindex: u32,
+) -> Result<(OwnedFd, Option<Arc<MapGauge>>), String> {
     let elf = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/memif_tap.bpf.o"));
     let object = SharedMaps::default().load(elf, |it| {
         create_maps(it, &["memif_config", "memif_fragments"])
@@ -124,7 +127,10 @@ pub(crate) fn load_memif_steering(
         .ok_or("the object is incomplete")?;
     map.update(&[0; 4], &config, MapFlags::ANY)
         .map_err(|e| e.to_string())?;
-    only_program(&object)
+    let path = format!("memif/{host_ifindex}/memif_fragments");
+    let fragments = object.maps().find(|it| it.name() == "memif_fragments");
+    let gauge = fragments.and_then(|it| MapGauge::counted(&path, it.as_fd()));
+    Ok((only_program(&object)?, gauge))
 }
 
 fn create_maps(object: &mut OpenObject, names: &[&str]) -> libbpf_rs::Result<()> {

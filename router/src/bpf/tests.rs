@@ -1,5 +1,5 @@
 //! Checks that the running kernel's verifier accepts every program. `./dev test verifiers` runs
-//! these tests on old kernels, too.
+//! these tests on old kernels, too. The last test checks the gauges of the loaded maps.
 //!
 //! They attach nothing and have no time limit, so they also suit an emulated machine.
 
@@ -65,7 +65,7 @@ fn the_verifier_accepts_the_forwarding_programs() {
         let mut hooks = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
         if features.memif {
             hooks.load_lease_programs(1).unwrap();
-            load_memif_steering(1, 2, false, &[0; 2 * 8192]).unwrap();
+            load_memif_steering(1, 2, false, &[0; 2 * 8192], 3).unwrap();
         }
         // The loader hides a rejection by trying again without this setting.
         assert_eq!(hooks.reads_kernel, super::has_btf());
@@ -110,4 +110,62 @@ fn the_verifier_accepts_the_encryption_programs() {
         encryption::EncryptionPrograms::load(constants)
             .unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
     }
+}
+
+/// Returns the name of each hash map and trie in the programs' sources, once per definition.
+fn bounded_maps() -> Vec<String> {
+    let mut names = Vec::new();
+    let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("bpf")];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(fs::read_dir(&path).unwrap().map(|it| it.unwrap().path()));
+            continue;
+        }
+        let text = fs::read_to_string(&path).unwrap();
+        names.extend(text.lines().filter_map(|line| {
+            let (_, arguments) = line.strip_prefix("DEFINE_MAP")?.split_once('(')?;
+            let (name, rest) = arguments.split_once(',')?;
+            (rest.contains("_HASH,") || rest.contains("_LPM_TRIE,")).then(|| name.to_owned())
+        }));
+    }
+    names
+}
+
+#[test]
+fn every_bounded_map_has_a_gauge() {
+    let pins = pins();
+    crate::needs::that(kernel_at_least(6, 6), "Linux 6.6 for encryption");
+    let options = BpfLoadOptions {
+        slots: 1,
+        workers: 1,
+        heartbeat_timeout: Duration::from_secs(1),
+        features: BpfFeatures::default(),
+        observability: Off,
+        reads_kernel: true,
+    };
+    let constants = encryption::Constants {
+        required: false,
+        public_port: 7960,
+        kernel_port: 7961,
+        kernel_device: 0,
+        fallback_port: 8472,
+    };
+    let _loaded = (
+        BpfDatapath::load(pins.path(), &[], options).unwrap(),
+        SocketPrograms::load(pins.path(), 16, 16, true).unwrap(),
+        DsrProgram::load(pins.path(), 8472).unwrap(),
+        encryption::EncryptionPrograms::load(constants).unwrap(),
+        load_memif_steering(1, 2, false, &[0; 2 * 8192], 3).unwrap(),
+    );
+    let gauges: BTreeSet<_> = MapGauge::all().iter().map(|it| it.name.clone()).collect();
+    let mut missing = bounded_maps();
+    assert!(missing.len() > 40, "{missing:?}");
+    // The flow table has its own report, and `udp_backoffs` exists only once a Service needs it.
+    let names = gauges.iter().filter_map(|it| it.rsplit('/').next());
+    for name in names.chain(["flow_table", "udp_backoffs"]) {
+        if let Some(index) = missing.iter().position(|it| it == name) {
+            missing.swap_remove(index);
+        }
+    }
+    assert!(missing.is_empty(), "no gauge for {missing:?}");
 }

@@ -7,12 +7,13 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
 
 use super::port::{MemifPort, PortState};
-use crate::bpf::load_memif_steering;
+use crate::bpf::{MapGauge, load_memif_steering};
 use crate::clsact::{self, TcDirection, TcFilter};
 use crate::netlink::link;
 use crate::tun::open_queue;
@@ -32,7 +33,10 @@ pub(super) fn find_interface(pod: &MemifPort) -> io::Result<u32> {
 }
 
 /// The steering to a TAP device. That lasts until its last queue is closed.
-pub(super) struct OrdinaryPath(Option<TcFilter>);
+pub(super) struct OrdinaryPath {
+    filter: Option<TcFilter>,
+    _gauge: Option<Arc<MapGauge>>,
+}
 
 impl OrdinaryPath {
     /// Creates the device, and returns its queues.
@@ -54,8 +58,9 @@ impl OrdinaryPath {
         };
         let queues = (0..queues).map(open).collect::<io::Result<_>>()?;
         let tap = if_nametoindex(TAP_NAME)?;
-        let program = load_memif_steering(tap, interface, port.is_underlay(), &port.port_bits);
-        let program = program.map_err(io::Error::other)?;
+        let (bits, host_ifindex) = (&port.port_bits, port.config.ifindex);
+        let loaded = load_memif_steering(tap, interface, port.is_underlay(), bits, host_ifindex);
+        let (program, gauge) = loaded.map_err(io::Error::other)?;
         clsact::attach_to_owned_device(tap, program.as_fd())?;
         link::set_tx_queue_len(tap, QUEUE_LEN)?;
         bring_up(tap)?;
@@ -68,17 +73,18 @@ impl OrdinaryPath {
                 true,
             )
         };
-        Ok((
-            Self((!port.is_underlay()).then(attach).transpose()?),
-            queues,
-        ))
+        let path = Self {
+            filter: (!port.is_underlay()).then(attach).transpose()?,
+            _gauge: gauge,
+        };
+        Ok((path, queues))
     }
 }
 
 impl Drop for OrdinaryPath {
     fn drop(&mut self) {
         // A filter that stays passes all packets once the device is gone.
-        let _ = self.0.as_ref().map(TcFilter::remove);
+        let _ = self.filter.as_ref().map(TcFilter::remove);
     }
 }
 
