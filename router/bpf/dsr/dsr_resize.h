@@ -8,6 +8,7 @@
 
 #include <linux/pkt_cls.h>
 
+#include "../base/hash.h"
 #include "../base/maps.h"
 #include "../base/parse.h"
 
@@ -17,6 +18,10 @@
 // The smallest length to which an skb can be trimmed after `clear_offloads`.
 #define MIN_CLEARED_LEN 224
 #define ERROR_TTL 64
+// A client gets 100 errors per second, with a burst of 50, as from a worker.
+#define ERROR_INTERVAL_NS 10000000ULL
+#define ERROR_BURST 50
+#define ERROR_BUCKETS 256
 #define IPV4_HEADERS_LEN (ETH_HLEN + sizeof(struct iphdr))
 
 // Indexes `dsr_drops`. router/src/bpf/dsr.rs depends on the order.
@@ -32,6 +37,28 @@ static __always_inline int dsr_drop(__u32 reason)
 	if (count)
 		(*count)++;
 	return TC_ACT_SHOT;
+}
+
+// The time at which each token bucket is full again. A client's IP selects its bucket, so one
+// client cannot stop the others' path MTU discovery.
+DEFINE_ARRAY(error_buckets, ERROR_BUCKETS, __u64);
+
+// Takes a token for an ICMP error (RFC 4443, 2.4 (f)). CPUs that race may share one.
+static __always_inline bool may_send_error(const struct packet_info *pkt)
+{
+	__u64 now = bpf_ktime_get_ns(), client[2], start, *full_at;
+	__u32 bucket;
+
+	__builtin_memcpy(client, &pkt->saddr, sizeof(client));
+	bucket = (hash_mix(hash_mix(0, client[0]), client[1]) >> 32) % ERROR_BUCKETS;
+	full_at = bpf_map_lookup_elem(&error_buckets, &bucket);
+	if (!full_at)
+		return false;
+	start = *full_at > now ? *full_at : now;
+	if (start - now >= ERROR_BURST * ERROR_INTERVAL_NS)
+		return false;
+	*full_at = start + ERROR_INTERVAL_NS;
+	return true;
 }
 
 struct too_big {
@@ -99,6 +126,7 @@ static __always_inline int reply_too_big(struct __sk_buff *skb, const struct pac
 	// No error is sent about a later fragment, or to a multicast address (RFC 1812, 4.3.2.7).
 	if (!error || pkt->is_later_fragment ||
 	    (pkt->is_ipv6 ? pkt->saddr.bytes[0] == 0xff : pkt->saddr.bytes[12] >= 0xe0) ||
+	    !may_send_error(pkt) ||
 	    bpf_skb_load_bytes(skb, 0, macs + ETH_ALEN, ETH_ALEN) ||
 	    bpf_skb_load_bytes(skb, ETH_ALEN, macs, ETH_ALEN) ||
 	    bpf_skb_load_bytes(skb, ETH_HLEN, error->quoted, QUOTED_LEN) || !clear_offloads(skb) ||

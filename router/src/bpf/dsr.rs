@@ -30,10 +30,11 @@ const LAYOUT_VERSION: u32 = 1;
 pub(crate) const MAGLEV_CHUNK_SLOTS: u32 = 64;
 
 /// The maps that `dsr_conntrack.bpf.c` shares.
-const MAPS: [&str; 13] = [
+const MAPS: [&str; 14] = [
     ".rodata",
     "datagrams",
     "dsr_drops",
+    "error_buckets",
     "flows",
     "frontends",
     "group_nodes",
