@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::NftError;
-use crate::model::{TABLE, Table, diff};
+use crate::model::{Element, TABLE, Table, diff};
 use crate::netlink::Batch;
 use crate::netlink::socket::NftSocket;
 
@@ -32,6 +32,11 @@ impl LiveSets {
     /// grows with each change.
     pub fn set_desired(&self, sets: Table, version: u64) {
         *lock(&self.0.desired) = (sets, version);
+    }
+
+    /// Returns whether the named set has `element`, or is about to get it.
+    pub fn contains(&self, set: &str, element: &Element) -> bool {
+        lock(&self.0.desired).0.contains(set, element)
     }
 
     /// Returns the version that the kernel has, or 0 until the writer has created the sets.

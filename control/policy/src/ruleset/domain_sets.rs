@@ -10,6 +10,7 @@ use viaduct_ir::DomainSet;
 use viaduct_nftables::Field::{Constant, CtStatus, Daddr, IpFamily, L4Proto, Saddr};
 use viaduct_nftables::{Element, Family, Field, Key, RefCountedSet, Rule, Set, Table, Value};
 
+use super::PolicyRuleset;
 use super::connection_state::is_not_syn;
 use super::names::for_family;
 use super::offload::has_flow_mark;
@@ -36,6 +37,22 @@ impl DomainNumbers {
 
     pub(super) fn retain(&mut self, used: &BTreeSet<&Arc<DomainSet>>) {
         Arc::make_mut(&mut self.by_set).retain(|set, _| used.contains(set));
+    }
+}
+
+impl PolicyRuleset {
+    /// Returns the set and the element by which the domain peers `names` admit the open connections
+    /// from `pod` to `peer`. Returns `None` if no rule has these peers.
+    pub fn domain_element(
+        &self,
+        names: &DomainSet,
+        pod: IpAddr,
+        peer: IpAddr,
+    ) -> Option<(String, Element)> {
+        let key = Key::new(*self.domain_numbers.get(names)?)
+            .and(pod)
+            .and(peer);
+        Some((for_family(SETS[0], Family::of(peer)), key.element()))
     }
 }
 

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
 use tracing::warn;
-use viaduct_ir::{Policies, Protocol};
+use viaduct_ir::{DirectionRules, DomainSet, PolicyPeers, Protocol};
 use viaduct_netlink::{ConntrackFlow, delete_expected_flows};
+use viaduct_nftables::LiveSets;
 use viaduct_policy::ruleset::PolicyRuleset;
 
 use super::quota_samples::PAUSE_FACTOR;
@@ -17,32 +18,43 @@ use super::quota_samples::PAUSE_FACTOR;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The handle of the task that deletes the entries.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ExpectedFlows {
+    /// The addresses that the pods have resolved.
+    learned: LiveSets,
     generation: Option<u32>,
-    policies: Option<watch::Sender<Arc<Policies>>>,
+    rulesets: Option<watch::Sender<Arc<PolicyRuleset>>>,
 }
 
 impl ExpectedFlows {
+    pub(super) const fn new(learned: LiveSets) -> Self {
+        Self {
+            learned,
+            generation: None,
+            rulesets: None,
+        }
+    }
+
     /// Starts a search if the installed `ruleset` may be stricter than the last one.
-    pub(super) fn revalidate(&mut self, ruleset: &PolicyRuleset) {
+    pub(super) fn revalidate(&mut self, ruleset: &Arc<PolicyRuleset>) {
         let is_known = self.generation.replace(ruleset.generation) == Some(ruleset.generation);
-        let sender = self.policies.get_or_insert_with(|| {
+        let sender = self.rulesets.get_or_insert_with(|| {
             let (sender, receiver) = watch::channel(Arc::default());
-            tokio::spawn(run(receiver));
+            tokio::spawn(run(receiver, self.learned.clone()));
             sender
         });
-        sender.send_if_modified(|policies| {
-            policies.clone_from(&ruleset.policies);
-            !is_known && !policies.isolated.is_empty()
+        sender.send_if_modified(|current| {
+            current.clone_from(ruleset);
+            !is_known && !ruleset.policies.isolated.is_empty()
         });
     }
 }
 
-async fn run(mut changes: watch::Receiver<Arc<Policies>>) {
+async fn run(mut changes: watch::Receiver<Arc<PolicyRuleset>>, learned: LiveSets) {
     while changes.changed().await.is_ok() {
         let began = Instant::now();
-        let is_stale = |protocol, control| is_denied(&changes.borrow(), protocol, control);
+        let is_stale =
+            |protocol, control| is_denied(&changes.borrow(), &learned, protocol, control);
         if let Err(error) = delete_expected_flows(is_stale).await {
             warn!(%error, "cannot end the RELATED flows of the connections that policies deny");
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -53,18 +65,43 @@ async fn run(mut changes: watch::Receiver<Arc<Policies>>) {
     }
 }
 
-/// Returns whether the policies certainly deny a connection. A domain rule may allow any server.
-fn is_denied(policies: &Policies, protocol: Protocol, flow: ConntrackFlow) -> bool {
+/// Returns whether the policies deny an open connection.
+fn is_denied(
+    ruleset: &PolicyRuleset,
+    learned: &LiveSets,
+    protocol: Protocol,
+    flow: ConntrackFlow,
+) -> bool {
+    let policies = &ruleset.policies;
     let (client, server, port) = (flow.client.ip(), flow.answers.ip(), flow.answers.port());
-    let egress = (policies.isolated.get(&client)).and_then(|it| it.egress.as_ref());
-    let egress = egress.filter(|it| it.domains().next().is_none());
-    let ingress = (policies.isolated.get(&server)).and_then(|it| it.ingress.as_ref());
-    let denies = [(egress, server), (ingress, client)]
+    let is_resolved = |names: &DomainSet| {
+        let element = ruleset.domain_element(names, client, server);
+        element.is_some_and(|(set, element)| learned.contains(&set, &element))
+    };
+    let egress = (policies.isolated.get(&client)).and_then(|it| it.egress.as_deref());
+    let egress = egress.map(|it| with_resolved_domains(it, is_resolved));
+    let ingress = (policies.isolated.get(&server)).and_then(|it| it.ingress.as_deref());
+    let denies = [(egress.as_ref(), server), (ingress, client)]
         .into_iter()
         .any(|(rules, peer)| {
             rules.is_some_and(|it| !it.accepts(&policies.sets, peer, protocol, port))
         });
     denies && client != server && !is_own_address(client)
+}
+
+/// Returns `rules` for one server. Its resolved domain peers match, and the others never do.
+fn with_resolved_domains(
+    rules: &DirectionRules,
+    is_resolved: impl Fn(&DomainSet) -> bool,
+) -> DirectionRules {
+    let mut rules = rules.clone();
+    let all = rules.admin.iter_mut().chain(&mut rules.regular);
+    for peers in all.flat_map(|it| &mut it.1.peers) {
+        if matches!(&*peers, PolicyPeers::Domains(names) if is_resolved(names)) {
+            *peers = PolicyPeers::All;
+        }
+    }
+    rules
 }
 
 /// Returns whether `address` is this node's, which may always connect to its pods.
@@ -77,4 +114,63 @@ fn is_own_address(address: IpAddr) -> bool {
         IpAddr::V4(ip) => it.as_sockaddr_in().is_some_and(|it| it.ip() == ip),
         IpAddr::V6(ip) => it.as_sockaddr_in6().is_some_and(|it| it.ip() == ip),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use viaduct_ir::{Isolation, Policies, PolicyAction, PolicyPortRange, RuleMatch};
+    use viaduct_policy::ruleset::PolicyRules;
+
+    use super::*;
+
+    #[test]
+    fn a_domain_rule_allows_only_its_addresses_and_ports() {
+        let pod = IpAddr::from([10, 244, 1, 2]);
+        let [resolved, other] = [7, 8].map(|it: u8| IpAddr::from([198, 51, 100, it]));
+        let names = Arc::new(DomainSet::new(["files.test"]));
+        let allowed = RuleMatch {
+            peers: vec![PolicyPeers::Domains(Arc::clone(&names))],
+            ports: Some(vec![PolicyPortRange {
+                protocol: Protocol::Udp,
+                first: 69,
+                last: 69,
+            }]),
+            ..RuleMatch::default()
+        };
+        let egress = DirectionRules {
+            admin: vec![(PolicyAction::Accept, allowed)],
+            ..DirectionRules::default()
+        };
+        let isolation = Isolation {
+            ingress: None,
+            egress: Some(Arc::new(egress)),
+        };
+        let mut policies = Policies::default();
+        policies.isolated.insert(pod, Arc::new(isolation));
+        let ruleset = PolicyRules::new(&Arc::new(policies), &[]).ruleset();
+
+        let (learned, mut sets) = (LiveSets::default(), ruleset.table.clone());
+        let (set, element) = ruleset.domain_element(&names, pod, resolved).unwrap();
+        sets.insert(&set, element);
+        learned.set_desired(sets, 1);
+        for (server, port, wanted) in [
+            (resolved, 69, false),
+            (resolved, 70, true),
+            (other, 69, true),
+        ] {
+            let to = SocketAddr::new(server, port);
+            let flow = ConntrackFlow {
+                client: SocketAddr::new(pod, 40_000),
+                to,
+                answers: to,
+            };
+            assert_eq!(
+                is_denied(&ruleset, &learned, Protocol::Udp, flow),
+                wanted,
+                "{to}"
+            );
+        }
+    }
 }

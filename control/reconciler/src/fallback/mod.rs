@@ -152,7 +152,7 @@ impl Fallback {
             nodes: NodeSets::default(),
             services: options.services.clone(),
             stale_conntrack,
-            expected_flows: ExpectedFlows::default(),
+            expected_flows: ExpectedFlows::new(options.learned_addresses.clone()),
             policies: options.policies.clone(),
             dns: options.dns_fallbacks.clone(),
             routed_prefixes: options.routed_prefixes.clone(),
