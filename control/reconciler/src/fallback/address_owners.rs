@@ -3,7 +3,8 @@
 //!
 //! A pod has ended when its interface is gone, or when another interface gets its IP. A pod that is
 //! only detached keeps its state. The nftables table records each IP's ifindex, so the next agent
-//! notices the pods that ended while none was running.
+//! notices the pods that ended while none was running. If that table was flushed, the checkpoint
+//! still has the ifindex of each pod that CNI or a command added.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -21,6 +22,7 @@ use viaduct_services::ruleset::{ServiceRuleset, client_hash, client_map_name};
 
 use super::Fallback;
 use super::quota_samples::{self, PAUSE_FACTOR, leading_address};
+use crate::binding::InterfaceBinding;
 use crate::data_plane::TrackedFlows;
 use crate::options::PortOptions;
 
@@ -50,6 +52,8 @@ pub(super) struct AddressOwners {
     paused_until: Option<Instant>,
     /// The reused IPs whose old state could not be deleted.
     inherited: BTreeSet<IpAddr>,
+    /// Whether the previous agent's pods have been recorded.
+    has_restored_pods: bool,
 }
 
 impl AddressOwners {
@@ -121,6 +125,17 @@ impl AddressOwners {
     fn record(&mut self, pods: &[PortOptions], links: &[LinkInfo]) -> bool {
         let by_name: HashMap<_, _> = links.iter().map(|it| (&*it.name, it.index)).collect();
         let existing: BTreeSet<_> = links.iter().map(|it| it.index).collect();
+        if !std::mem::replace(&mut self.has_restored_pods, true) {
+            for pod in pods.iter().filter(|it| it.network == 0) {
+                if let InterfaceBinding::Interface(Some(known)) = &pod.binding
+                    && !by_name.contains_key(&*pod.interface)
+                {
+                    for &address in &pod.addresses {
+                        self.ifindexes.entry(address).or_insert(known.index);
+                    }
+                }
+            }
+        }
         for index in self.ifindexes.values_mut() {
             // An interrupted dump can miss an interface.
             if *index != ENDED && !existing.contains(index) && !exists(*index) {
@@ -224,5 +239,26 @@ impl PodState {
             self.sets.delete(&client_map_name(family), is_stale).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::binding::InterfaceId;
+    use crate::testing;
+
+    #[test]
+    fn a_restored_pod_without_its_interface_ends_once_without_a_record() {
+        let mut pod = testing::options().ports.remove(0);
+        let (index, mac) = (2_000_000_000, None);
+        pod.binding = InterfaceBinding::Interface(Some(InterfaceId { index, mac }));
+        let addresses: BTreeSet<IpAddr> = pod.addresses.iter().copied().collect();
+        let (pods, mut owners) = ([pod], AddressOwners::default());
+        assert!(!owners.record(&pods, &[]));
+        assert_eq!(owners.ended(), addresses);
+        owners.ifindexes.clear();
+        owners.record(&pods, &[]);
+        assert!(owners.ended().is_empty());
     }
 }
