@@ -155,7 +155,7 @@ fn least_connections_balances_and_counts_until_close() {
     common::wait_for("the end of all", || connections(&sockets) == [0; 3]);
 
     drop(node(&bed, "a", &[&pod], &services(&[1])));
-    assert_eq!(remove_attachments(&balanced.pins).ok(), Some(8));
+    assert_eq!(remove_attachments(&balanced.pins).ok(), Some(4));
 }
 
 #[test]
@@ -247,7 +247,8 @@ fn load_balancing_outlives_its_loader_and_reloads_without_a_gap() {
     drop((successor, others));
     assert!(is_load_balanced(&pod));
 
-    assert_eq!(remove_attachments(&options(&bed, "a").pins).ok(), Some(8));
+    // `connect` and `getpeername` in each family. No program sees the datagrams.
+    assert_eq!(remove_attachments(&options(&bed, "a").pins).ok(), Some(4));
     await_detached(&pod);
     assert!(!bed.pins().exists());
     assert_eq!(backend_number(&mut stream), 1);

@@ -284,9 +284,13 @@ static __always_inline void redirect_connect(struct bpf_sock_addr *ctx, bool is_
 // With MPTCP, this hook gets each subflow's socket, but getpeername() gets the application's.
 static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
 {
-	struct sock_common *mptcp = has_mptcp ? (void *)bpf_skc_to_mptcp_sock(ctx->sk) : 0;
 	struct socket_translation *translation;
+	struct sock_common *mptcp;
 
+	// An unbound UDP socket has sent nothing, so it has no backend to forget.
+	if (ctx->protocol == IPPROTO_UDP && !ctx->sk->src_port)
+		return ALLOW;
+	mptcp = has_mptcp ? (void *)bpf_skc_to_mptcp_sock(ctx->sk) : 0;
 	// A further subflow joins the backend of the first one.
 	if (mptcp && mptcp->skc_state != BPF_TCP_CLOSE && mptcp->skc_state != BPF_TCP_SYN_SENT)
 		return ALLOW;

@@ -224,6 +224,11 @@ impl SocketPrograms {
         Ok(all)
     }
 
+    /// Returns whether an older agent may have assigned a backend to a UDP socket.
+    pub(crate) fn has_udp_sockets(&self) -> bool {
+        !matches!(self.answers.next_key(None), Ok(None))
+    }
+
     /// Deletes a backend's connection counter. The caller must ensure that the backend has no
     /// connections and that no new connection can select this backend.
     pub(crate) fn remove_counter(&mut self, backend: &L4Addr) -> io::Result<()> {

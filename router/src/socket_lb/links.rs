@@ -23,6 +23,9 @@ const HOOKS: [&str; 8] = [
     "sendmsg4",
     "sendmsg6",
 ];
+/// The hooks that every datagram on the machine passes. They stay attached only for the UDP sockets
+/// to which an older agent has assigned a backend.
+const DATAGRAM_HOOKS: [&str; 4] = ["sendmsg4", "sendmsg6", "recvmsg4", "recvmsg6"];
 
 /// Attaches the socket load balancing programs to the `root` cgroup. If a previous agent left BPF
 /// links, the programs in those links are replaced instead. The `sockops` program is attached only
@@ -46,6 +49,12 @@ pub(super) fn attach(
     })?;
     if !count_connections {
         stop_counting(pins);
+    }
+    // The older agent's programs have been replaced, so they assign no more backends.
+    if !programs.has_udp_sockets() {
+        for hook in DATAGRAM_HOOKS {
+            let _ = fs::remove_file(pins.join(format!("{SOCKET_LINK}{hook}")));
+        }
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Socket load balancing: Service addresses are translated at the socket, so packets need no NAT.
 //!
-//! Programs on the root cgroup see every connect(2) and datagram on the machine. In registered
-//! network namespaces they replace a TCP Service's address with a backend's, while the process
-//! still sees the Service address. Kernel NAT handles the frontends that are not in the maps.
+//! Programs on the root cgroup see every connect(2) on the machine. In registered network
+//! namespaces they replace a TCP Service's address with a backend's, while the process still sees
+//! the Service address. Kernel NAT handles the frontends that are not in the maps.
 
 mod cgroup;
 mod desired;
