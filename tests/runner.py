@@ -119,6 +119,7 @@ SLOW_TESTS = (
 # Tests that run while no other does, because their result depends on a worker or a sender getting
 # the CPU: packet order, rates, shares, and the loss during a restart.
 EXCLUSIVE = (
+    "control/dns/tests/server::a_burst_of_4096",
     "dns::proxy::a_pod_can_have_4096_pending_queries",
     "benches/compare/tests/compare::",
     "manual::af_xdp::pinned_workers",

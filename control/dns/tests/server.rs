@@ -13,7 +13,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 
-use client::{TIMEOUT, address, name, query_tcp, query_udp, request, serve, try_query_udp, until};
+use client::{TIMEOUT, address, name, query_tcp, query_udp, request, serve, until};
 use common::SHOP;
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -260,8 +260,8 @@ fn a_burst_of_4096_lookups_is_answered_and_blocks_no_other_client() {
     set_socket_recv_buffer_size_force(&held, 32 << 20).expect("a buffer");
     // Each repetition extends the time that a query waits.
     let server = serve(at, SHOP, Upstreams::Servers(vec![slow; 20]), Vec::new());
-    for count in [4097, 1] {
-        let client = UdpSocket::bind(address()).expect("a socket");
+    for (from, count) in [((Ipv4Addr::LOCALHOST, 0).into(), 4097), (address(), 1)] {
+        let client = UdpSocket::bind(from).expect("a socket");
         for n in 0..count {
             let query = request(&format!("n{n}.of{count}.example."), RecordType::A);
             (client.send_to(&query.to_vec().expect("a query"), at)).expect("sent");
@@ -269,6 +269,9 @@ fn a_burst_of_4096_lookups_is_answered_and_blocks_no_other_client() {
     }
     let refused = || count(&server, Outcome::TooManyQuestions);
     until("the limit", || refused() > 0);
+    // A client at its limit still resolves the cluster's names.
+    let web = request("web.shop.svc.cluster.local.", RecordType::A);
+    assert_eq!(data(&query_udp(at, &web)), ["10.96.0.10"]);
     held.set_nonblocking(true).expect("a socket");
     until("the responses", || {
         let mut packet = [0; 512];
@@ -283,30 +286,13 @@ fn a_burst_of_4096_lookups_is_answered_and_blocks_no_other_client() {
 }
 
 #[test]
-fn pending_upstream_queries_are_limited_per_client() {
-    raise_file_limit();
+fn queries_to_an_unresponsive_upstream_time_out() {
     let (at, silent) = (address(), address());
     let _silent = UdpSocket::bind(silent).expect("a socket");
     let server = serve(at, SHOP, Upstreams::Servers(vec![silent]), Vec::new());
-    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
-    let mut number = 0;
-    until("one client's questions are refused", || {
-        // Send queries faster than they time out.
-        for _ in 0..100 {
-            number += 1;
-            let question = request(&format!("n{number}.example.com."), RecordType::A);
-            let question = question.to_vec().expect("a question");
-            socket.send_to(&question, at).expect("sent");
-        }
-        count(&server, Outcome::TooManyQuestions) > 0
-    });
-    let web = request("web.shop.svc.cluster.local.", RecordType::A);
-    // The flood may have filled the server's socket buffer, so the query is retransmitted.
-    let reply = (0..100).find_map(|_| try_query_udp(at, &web));
-    assert_eq!(data(&reply.expect("a reply")), ["10.96.0.10"]);
-    until("they are given up", || {
-        count(&server, Outcome::UpstreamFailed) > 0
-    });
+    let www = request("www.example.com.", RecordType::A);
+    assert_eq!(query_udp(at, &www).response_code, ResponseCode::ServFail);
+    assert_eq!(count(&server, Outcome::UpstreamFailed), 1);
 }
 
 #[test]
