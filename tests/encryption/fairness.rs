@@ -103,5 +103,6 @@ fn a_congested_receiver_sheds_only_the_flood() {
         fill(11 << 20);
     });
     let received = std::iter::from_fn(|| server.recv(&mut [0]).ok()).count();
-    assert_eq!(received, 2 * DATAGRAMS);
+    let counters = || far.namespace.run("nstat -as Udp*");
+    assert_eq!(received, 2 * DATAGRAMS, "{}", counters());
 }

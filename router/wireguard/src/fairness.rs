@@ -8,7 +8,7 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use ahash::RandomState;
+use ahash::{HashMap, HashMapExt};
 use viaduct_encap::ethernet;
 use viaduct_encap::layout::{ipv4, ipv6};
 
@@ -60,12 +60,9 @@ pub(crate) struct Shedder<'a> {
     vxlan_ports: &'a [u16],
     is_congested: bool,
     socket_drops: u32,
-    hasher: RandomState,
-    /// The window's number. It is hashed too, so that two senders do not keep colliding.
-    window: u32,
-    /// The packets in this window, in total and by the hash of their sender.
+    /// The packets in this window, in total and by source address and whether they are TCP.
     total: u16,
-    by_sender: [u16; 256],
+    by_sender: HashMap<([u8; 16], bool), u16>,
 }
 
 impl<'a> Shedder<'a> {
@@ -75,10 +72,9 @@ impl<'a> Shedder<'a> {
             vxlan_ports,
             is_congested: false,
             socket_drops: 0,
-            hasher: RandomState::new(),
-            window: 0,
             total: 0,
-            by_sender: [0; 256],
+            // A window has no more senders, so the map never allocates again.
+            by_sender: HashMap::with_capacity(WINDOW.into()),
         }
     }
 
@@ -102,11 +98,12 @@ impl<'a> Shedder<'a> {
             return true;
         }
         if self.total == WINDOW {
-            (self.window, self.total) = (self.window.wrapping_add(1), 0);
-            self.by_sender.fill(0);
+            self.total = 0;
+            self.by_sender.clear();
         }
-        let hash = self.hasher.hash_one((self.window, source, is_tcp));
-        let own = &mut self.by_sender[usize::from(hash.to_le_bytes()[0])];
+        let mut address = [0; 16];
+        address[16 - source.len()..].copy_from_slice(source);
+        let own = self.by_sender.entry((address, is_tcp)).or_default();
         self.total += 1;
         *own += 1;
         *own <= SHARE
@@ -138,4 +135,27 @@ fn split_ip(ip: &[u8]) -> Option<(&[u8], u8, &[u8])> {
         )
     };
     Some((ip.get(source)?, *ip.get(protocol)?, ip.get(length..)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_costs_no_other_sender_a_packet() {
+        let packet = |sender: u16| {
+            let mut ip = [0; ipv4::HEADER_LEN];
+            ip[0] = 0x45;
+            ip[ipv4::SOURCE..][..2].copy_from_slice(&sender.to_be_bytes());
+            ip
+        };
+        let mut shedder = Shedder::new(|_| Ok((true, 0)), &[]);
+        shedder.is_congested = true;
+        let mut flooded = 0;
+        for sender in 1..=4 * WINDOW {
+            flooded += u16::from(shedder.admits(&packet(0)));
+            assert!(shedder.admits(&packet(sender)), "sender {sender}");
+        }
+        assert_eq!(flooded, 8 * SHARE);
+    }
 }
