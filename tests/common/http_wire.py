@@ -31,6 +31,9 @@ CANNED = {
     b"/trailers": CHUNKED + b"0\r\ngrpc-status: 7\r\n\r\n",
     b"/hops": OK + b"Connection: X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\nProxy-Connection: x\r\n"
     b"Proxy-Authenticate: Basic\r\nUpgrade: h2\r\nETag: kept\r\nContent-Length: 0\r\n\r\n",
+    b"/many": OK + b"X-Many: 1\r\n" * 200 + b"Content-Length: 0\r\n\r\n",
+    b"/head": OK + b"ETag: head\r\nContent-Length: 5\r\n\r\n",
+    b"/hints": b"HTTP/1.1 103 Early Hints\r\n\r\n" + OK + b"ETag: hints\r\nContent-Length: 0\r\n\r\n",
     b"/unasked": SWITCH % b"websocket",
     b"/h2c": SWITCH % b"h2c",
 }

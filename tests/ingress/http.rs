@@ -168,6 +168,51 @@ fn pipelined_requests_are_answered_in_order() {
     assert!(places[0].is_some() && places.is_sorted(), "{responses}");
 }
 
+/// Each message that needs hyper's full options follows enough plain ones to find them off.
+#[test]
+fn spelling_and_long_headers_survive_after_plain_messages() {
+    let site = start();
+    let get = |path: &str, lines: &str| format!("GET {path} HTTP/1.1\r\n{lines}{HOST}");
+    let post = format!("POST /before HTTP/1.1\r\nContent-Length: 2\r\n{HOST}hi");
+    let plain = post + &get("/before", "").repeat(70);
+    let (last, many) = (format!("GET /after HTTP/1.1\r\n{LAST}"), "X-Many: 1\r\n");
+    for (request, expected) in [
+        (get("/", "SOAPAction: kept\r\n"), "SOAPAction: kept"),
+        (get("/", &many.repeat(200)), &many.repeat(200)),
+        (get("/hops", ""), "ETag: kept"),
+        (get("/many", ""), &many.repeat(200)),
+        (get("/hints", ""), "ETag: hints"),
+        (format!("HEAD /head HTTP/1.1\r\n{HOST}"), "ETag: head"),
+    ] {
+        let responses = send(&site, &format!("{plain}{request}{last}"));
+        assert_eq!(statuses(&responses), ["200"; 73], "{request}");
+        let (_, rest) = responses.split_once(expected).expect(&request);
+        assert!(
+            rest.contains("GET /after") && !rest.contains("/before"),
+            "{rest}"
+        );
+    }
+    let too_long = plain.clone() + &get("/", &many.repeat(256));
+    assert_eq!(statuses(&send(&site, &too_long))[71..], ["431"]);
+    for closing in [last, get("/a/../b", "")] {
+        let responses = send(
+            &site,
+            &format!("{plain}{closing}{}", get("/", "odd: 1\r\n")),
+        );
+        assert_eq!(statuses(&responses).len(), 72, "{closing}");
+    }
+    let by_http2 = [
+        "--http2-prior-knowledge",
+        "--include",
+        "http://127.0.0.1/many",
+    ];
+    let response = site.curl(&[&CURL_HOST[..], &by_http2].concat());
+    assert_eq!(
+        response.expect("a response").1.matches("x-many").count(),
+        200
+    );
+}
+
 /// The backend closes a pooled connection after it has read the request.
 #[test]
 fn only_idempotent_requests_are_resent_after_a_stale_connection() {

@@ -109,6 +109,7 @@ impl Exchange {
         if let Some(flag) = &session.expects_header {
             flag.store(false, Ordering::Relaxed);
         }
+        session.screen.begin_request(body.size_hint().exact());
         let activity = &session.client.activity;
         let upload = (!body.is_end_stream()).then(|| {
             let upload = Upload::new(body, head.method.is_idempotent(), Arc::clone(activity));
@@ -293,6 +294,7 @@ fn text(value: Option<&HeaderValue>) -> Option<&str> {
 impl Drop for Exchange {
     fn drop(&mut self) {
         self.stop_waiting();
+        self.session.screen.end_request();
         if let Some(timer) = self.timer.take() {
             self.session.worker.timers.put(timer);
         }

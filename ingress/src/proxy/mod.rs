@@ -46,6 +46,7 @@ use crate::annotated::client_certificates::{ClientCertificatePolicy, Verificatio
 use crate::failure::Failure;
 use crate::headers::forwarded::ClientInfo;
 use crate::transport::connection::ClientConnection;
+use crate::transport::screen::Screen;
 use crate::workers::ProxyWorker;
 
 /// The HTTP state of a client connection, shared by all its requests.
@@ -59,6 +60,8 @@ struct Session {
     verified: RefCell<Option<(Arc<ClientCertificatePolicy>, Verification)>>,
     /// The flag of a [`LenientStream`](crate::transport::lenient::LenientStream), if the connection is one.
     expects_header: Option<Arc<AtomicBool>>,
+    /// The state of an HTTP/1 connection's stream.
+    screen: Arc<Screen>,
     /// The relay that takes over the connection after a 101 response.
     tunnel: Cell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }

@@ -1,10 +1,15 @@
 //! Serves HTTP/1 or HTTP/2 on a client connection.
+//!
+//! An HTTP/1 connection gets hyper's [full options](crate::transport::screen) from the first request
+//! that needs them.
 
 use std::cell::{Cell, RefCell};
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::task::Poll;
 use std::time::Duration;
 
 use hyper::server::conn::{http1, http2};
@@ -20,6 +25,7 @@ use crate::transport::connection::ClientConnection;
 use crate::transport::idle::TrackedStream;
 use crate::transport::lenient::LenientStream;
 use crate::transport::runtime::{LocalExecutor, MAX_HEADERS, Stream};
+use crate::transport::screen::{Messages, Screen, ScreenedStream};
 use crate::workers::ProxyWorker;
 
 /// The time that an idle connection gets to close gracefully.
@@ -52,8 +58,9 @@ pub(crate) async fn serve(
     if let Some(flag) = &expects_header {
         stream = Box::new(LenientStream::new(stream, Arc::clone(flag)));
     }
+    let screen = Arc::<Screen>::default();
     let io = TokioIo::new(TrackedStream {
-        stream,
+        stream: ScreenedStream::new(stream, Messages::Requests, Arc::clone(&screen)),
         tracker: Arc::clone(&client.activity),
         min_write: MIN_ACTIVE_WRITE,
     });
@@ -65,10 +72,12 @@ pub(crate) async fn serve(
         last_rule: Cell::new(None),
         verified: RefCell::default(),
         expects_header,
+        screen,
         tunnel: Cell::new(None),
     });
     let respond = |request| handle(Exchange::begin(Rc::clone(&session), request));
     if session.client.is_http2 {
+        session.screen.open();
         // Boxed, because hyper and tokio move the future several times to spawn a stream's task.
         let service = service_fn(|request| Box::pin(respond(request)));
         let connection = http2::Builder::new(LocalExecutor)
@@ -79,33 +88,40 @@ pub(crate) async fn serve(
             .max_send_buf_size(STREAM_BUFFER)
             .serve_connection(io, service);
         let close = http2::Connection::graceful_shutdown;
-        Box::pin(run(&session, connection, close, draining)).await;
+        run(&session, Box::pin(connection).as_mut(), close, draining).await;
         return;
     }
-    let connection = http1::Builder::new()
-        .preserve_header_case(true)
+    let mut builder = http1::Builder::new();
+    builder
         .title_case_headers(true)
         .allow_multiple_spaces_in_request_line_delimiters(is_lenient)
-        .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_HTTP1_HEADER)
         // The idle timeout covers the header.
-        .header_read_timeout(None)
-        .serve_connection(io, service_fn(respond))
+        .header_read_timeout(None);
+    let mut plain = Box::new(builder.serve_connection(io, service_fn(respond)));
+    let close = http1::Connection::graceful_shutdown;
+    if !run(&session, Pin::new(&mut *plain), close, draining.clone()).await {
+        return;
+    }
+    session.screen.open();
+    let full = (builder.preserve_header_case(true).max_headers(MAX_HEADERS))
+        .serve_connection(plain.into_parts().io, service_fn(respond))
         .with_upgrades();
     let close = http1::UpgradeableConnection::graceful_shutdown;
-    Box::pin(run(&session, connection, close, draining)).await;
+    run(&session, Box::pin(full).as_mut(), close, draining).await;
     if let Some(tunnel) = session.tunnel.take() {
         tunnel.await;
     }
 }
 
 /// Polls `connection` to its end. Calls `close` when the connection is idle or must drain.
+/// Returns `true` if the screen has stopped the next request instead.
 async fn run<C: Future>(
     session: &Session,
-    connection: C,
+    mut connection: Pin<&mut C>,
     close: fn(Pin<&mut C>),
     mut draining: watch::Receiver<bool>,
-) {
+) -> bool {
     let limit = session.worker.shared.options.client_timeout;
     let activity = Arc::clone(&session.client.activity);
     // A task of its own, so that requests poll neither the timer nor the shared channel.
@@ -115,10 +131,16 @@ async fn run<C: Future>(
             _ = draining.wait_for(|it| *it) => {}
         }
     });
-    let mut connection = pin!(connection);
+    let finished = poll_fn(|cx| match connection.as_mut().poll(cx) {
+        Poll::Pending if session.screen.is_stopped() => Poll::Ready(true),
+        polled => polled.map(|_| false),
+    });
     tokio::select! {
         biased;
-        _ = &mut connection => return closing.abort(),
+        is_stopped = finished => {
+            closing.abort();
+            return is_stopped;
+        }
         _ = &mut closing => close(connection.as_mut()),
     }
     tokio::select! {
@@ -126,4 +148,5 @@ async fn run<C: Future>(
         _ = connection => {}
         () = session.client.activity.idle_for(limit + GRACE) => {}
     }
+    false
 }

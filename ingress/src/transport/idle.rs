@@ -7,12 +7,13 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
+
+use super::runtime::SendCell;
 
 /// The idle timeout for upgraded connections and gRPC streams, on which both sides might pause for
 /// a long time.
@@ -29,21 +30,6 @@ pub(crate) struct IdleTracker {
     /// The time of the last activity, in nanoseconds since `created`.
     last: SendCell,
     created: Instant,
-}
-
-/// A number that only the connection's thread uses, so its updates need no locked instructions. It
-/// is not a `Cell` because hyper upgrades only streams that are `Send`.
-#[derive(Default)]
-struct SendCell(AtomicU64);
-
-impl SendCell {
-    fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    fn set(&self, value: u64) {
-        self.0.store(value, Ordering::Relaxed);
-    }
 }
 
 /// A guard that raises a connection's idle timeout to [`STREAM_IDLE_TIMEOUT`].

@@ -5,4 +5,5 @@ pub(crate) mod connection;
 pub(crate) mod idle;
 pub(crate) mod lenient;
 pub(crate) mod runtime;
+pub(crate) mod screen;
 pub(crate) mod timers;

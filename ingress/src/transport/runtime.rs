@@ -1,6 +1,7 @@
 //! The types that connect hyper to tokio, for client and backend connections alike.
 
 use std::error::Error;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use hyper::rt::Executor;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -24,5 +25,20 @@ pub(crate) struct LocalExecutor;
 impl<F: Future + 'static> Executor<F> for LocalExecutor {
     fn execute(&self, task: F) {
         spawn_local(task);
+    }
+}
+
+/// A number that only the connection's thread uses, so its updates need no locked instructions. It
+/// is not a `Cell` because hyper upgrades only streams that are `Send`.
+#[derive(Default)]
+pub(super) struct SendCell(AtomicU64);
+
+impl SendCell {
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
     }
 }

@@ -6,24 +6,22 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Waker};
 
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
 
 use super::Versions;
+use super::http1::{Http1, MAX_BUFFER};
 use crate::backend::{CONNECT_TIMEOUT, ServiceBackend};
 use crate::failure::Failure;
 use crate::proxy_header::ConnectionAddrs;
 use crate::transport::cleartext::CleartextStream;
 use crate::transport::connection::ClientConnection;
-use crate::transport::runtime::{LocalExecutor, MAX_HEADERS, Stream};
+use crate::transport::runtime::{LocalExecutor, Stream};
 use crate::upload::RequestBody;
 
-/// The maximum size of an HTTP/1 connection's buffers, and of a response header.
-const MAX_BUFFER: u32 = 128 << 10;
 /// The maximum number of concurrent streams on an HTTP/2 connection.
 const MAX_STREAMS: u32 = 100;
 /// The HTTP/2 flow-control window of a stream, in bytes (RFC 9113, section 6.9).
@@ -35,33 +33,6 @@ type Io = TokioIo<Box<dyn Stream>>;
 pub(super) enum Connection {
     Http1(Http1),
     Http2(Rc<Http2>),
-}
-
-/// An HTTP/1.1 connection. It has no task of its own: the request that uses the connection polls
-/// it, which saves two task switches for each message.
-pub(super) struct Http1 {
-    pub(super) sender: http1::SendRequest<RequestBody>,
-    /// The future that does the connection's I/O, or `None` once it has completed.
-    driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>>>>>,
-}
-
-impl Http1 {
-    /// Reads and writes as much as possible. Errors are reported to the request in flight.
-    pub(super) fn drive(&mut self, cx: &mut Context<'_>) {
-        if (self.driver.as_mut()).is_some_and(|it| it.as_mut().poll(cx).is_ready()) {
-            self.driver = None;
-        }
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.driver.is_none()
-    }
-
-    /// Returns whether the connection is open and can take a request.
-    pub(super) fn is_reusable(&mut self) -> bool {
-        self.drive(&mut Context::from_waker(Waker::noop()));
-        self.sender.is_ready()
-    }
 }
 
 /// An HTTP/2 connection, which many requests share.
@@ -101,7 +72,7 @@ pub(super) async fn connect(
     let connection = if is_http2 {
         start_http2(TokioIo::new(stream)).await
     } else {
-        start_http1(TokioIo::new(stream), !client.is_http2).await
+        (Http1::start(stream, !client.is_http2).await).map(Connection::Http1)
     };
     connection.map_err(|_| Failure::Connect(ErrorKind::Other))
 }
@@ -137,22 +108,6 @@ fn handshake_failure(error: &io::Error) -> Failure {
         Some(rustls::Error::InvalidCertificate(_)) => Failure::Certificate,
         _ => Failure::Handshake,
     }
-}
-
-async fn start_http1(io: Io, keeps_case: bool) -> hyper::Result<Connection> {
-    let (sender, driver) = http1::Builder::new()
-        .preserve_header_case(keeps_case)
-        .title_case_headers(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .max_headers(MAX_HEADERS)
-        .max_buf_size(MAX_BUFFER as usize)
-        .handshake(io)
-        .await?;
-    Ok(Connection::Http1(Http1 {
-        sender,
-        driver: Some(Box::pin(driver.with_upgrades())),
-    }))
 }
 
 async fn start_http2(io: Io) -> hyper::Result<Connection> {

@@ -2,8 +2,7 @@
 //! connection to the pool.
 
 use std::future::poll_fn;
-use std::mem;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
@@ -12,19 +11,15 @@ use http::header::{HOST, TE, TRANSFER_ENCODING};
 use http::uri::{self, Authority, Scheme};
 use http::{Request, Response, Uri, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::client::conn::TrySendError;
-use tokio::task::coop::unconstrained;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
 use super::connect::Connection;
+use super::http1::SendError;
 use super::{ConnectionPool, Group};
 use crate::backend::READ_TIMEOUT;
 use crate::failure::Failure;
 use crate::upload::RequestBody;
-
-/// The error of a request. It holds the request if no part of it was sent.
-pub(crate) type SendError = TrySendError<Request<RequestBody>>;
 
 /// A connection that serves one request. Dropping the lease closes an HTTP/1 connection.
 pub(crate) struct ConnectionLease {
@@ -66,26 +61,7 @@ impl ConnectionLease {
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, SendError> {
         match &mut self.connection {
-            Connection::Http1(connection) => {
-                // Only `drive` completes this future, so it needs no waker. It must then be exempt
-                // from tokio's task budget, which relies on the waker.
-                let mut response = pin!(unconstrained(connection.sender.try_send_request(request)));
-                let mut is_sent = false;
-                poll_fn(|cx| {
-                    let mut noop = Context::from_waker(Waker::noop());
-                    // Reading the body wakes the waker that the response arrived with. The task's
-                    // own waker would cost it a useless poll, so it is registered only to wait.
-                    if mem::replace(&mut is_sent, true) {
-                        connection.drive(&mut noop);
-                        if let Poll::Ready(result) = response.as_mut().poll(&mut noop) {
-                            return Poll::Ready(result);
-                        }
-                    }
-                    connection.drive(cx);
-                    response.as_mut().poll(&mut noop)
-                })
-                .await
-            }
+            Connection::Http1(connection) => connection.send(request).await,
             Connection::Http2(connection) => {
                 connection.last_used.set(Instant::now());
                 connection.sender.clone().try_send_request(request).await

@@ -1,6 +1,7 @@
 //! HTTP connections to endpoints: one pool for each worker thread.
 
 mod connect;
+mod http1;
 mod lease;
 
 use std::cell::{Cell, RefCell};
@@ -12,7 +13,8 @@ use std::time::Duration;
 use ahash::HashMap;
 use tokio::time::{Instant, sleep};
 
-use self::connect::{Connection, Http1, Http2, connect};
+use self::connect::{Connection, Http2, connect};
+use self::http1::Http1;
 pub(crate) use self::lease::{BackendBody, ConnectionLease};
 use crate::backend::{BackendProtocol, ServiceBackend};
 use crate::failure::Failure;
