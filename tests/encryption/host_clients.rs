@@ -130,11 +130,16 @@ fn a_host_port_without_a_pod_is_advertised_by_gossip() {
 }
 
 #[test]
-fn a_host_port_that_static_peers_cannot_learn_is_reported_until_it_is_listed() {
+fn a_host_port_that_static_peers_cannot_learn_is_closed_until_it_is_listed() {
     let (mut pair, wire) = static_pair(&fast_path());
     let _server = add_container(&mut pair.bed, &pair.agents[1]).serve("web", &[80]);
-    let is_reported = || pair.agents[1].problems_text().contains("plaintext: [8080]");
+    let is_reported = || pair.agents[1].problems_text().contains(": [8080]");
     wait_for("the problem", is_reported);
+    for (transport, to) in [Tcp, Udp].into_iter().zip(PEER) {
+        let dropped = status(&pair.agents[1]).drops["not-encrypted"];
+        assert!(!pair.nodes[0].namespace.gets_reply(transport, to, 8080));
+        await_drops(&pair.agents[1], "not-encrypted", dropped + 1);
+    }
     for agent in &pair.agents {
         agent.reload(|it| it.replace("[encryption]", "[encryption]\nhost_ports = [8080]"));
     }

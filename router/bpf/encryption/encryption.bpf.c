@@ -18,12 +18,14 @@
 #define MAX_HEADERS 8
 #define IP6_OFFSET 0xfff8
 #define IP6_MF 1
+#define TCP_FLAGS_OFFSET 13
 // The type of a transport data message (WireGuard whitepaper, section 5.4.6).
 #define WIREGUARD_DATA 4
 
 struct headers {
 	struct ip_addr saddr, daddr;
 	__u32 fragment_id;
+	__u32 l4_offset;
 	__u32 udp_offset; // 0 unless the packet has a UDP header
 	__u16 sport, dport; // of UDP, in host byte order
 	__be16 any_ports[2]; // of TCP, UDP or SCTP
@@ -127,6 +129,7 @@ static __always_inline enum parse_result parse(struct __sk_buff *skb, struct hea
 		return PARSED;
 	hdr->is_icmp_error = is_icmp_error(skb, offset, protocol);
 	hdr->protocol = protocol;
+	hdr->l4_offset = offset;
 	bpf_skb_load_bytes(skb, offset, hdr->any_ports, sizeof(hdr->any_ports));
 	if (protocol != IPPROTO_UDP)
 		return PARSED;
@@ -400,6 +403,26 @@ static __always_inline int pass_to_standby(struct __sk_buff *skb, const struct h
 	return error ? TC_ACT_SHOT : bpf_redirect(kernel_device, 0);
 }
 
+// Returns whether a peer that has not learned of a hostPort opens a flow to it. TCP's retransmission
+// will be encrypted, before any data is sent.
+static __always_inline bool opens_host_port(struct __sk_buff *skb, const struct headers *hdr)
+{
+	struct l4_addr to = { .port = hdr->any_ports[1], .protocol = hdr->protocol };
+	const struct underlay *own = get_underlay();
+	__u8 flags = 0;
+
+	__builtin_memset(&to.address, 0xff, sizeof(to.address));
+	if (!own || hdr->dport == public_port ||
+	    !is_destination(&to, 8 * sizeof(to), DESTINATION_OWN_HOST_PORT) ||
+	    !bpf_map_lookup_elem(&peers, &hdr->saddr))
+		return false;
+	if (hdr->protocol == IPPROTO_TCP)
+		bpf_skb_load_bytes(skb, hdr->l4_offset + TCP_FLAGS_OFFSET, &flags, sizeof(flags));
+	return !(flags & (TCP_ACK | TCP_RST)) &&
+	       (addr_equal(&hdr->daddr, &own->addresses[0]) ||
+		addr_equal(&hdr->daddr, &own->addresses[1]) || is_own_address(&hdr->daddr));
+}
+
 // Ingress of the underlay interface, before all other programs.
 SEC("classifier")
 int viaduct_tc_admit(struct __sk_buff *skb)
@@ -420,7 +443,7 @@ int viaduct_tc_admit(struct __sk_buff *skb)
 	if (parsed == NOT_IP)
 		return TC_ACT_UNSPEC;
 	if (required && (parsed == UNPARSABLE || is_vxlan_port(hdr.dport) ||
-			 pod_owner(&hdr.saddr) == OWNER_PEER))
+			 pod_owner(&hdr.saddr) == OWNER_PEER || opens_host_port(skb, &hdr)))
 		return drop(skb, DROPPED_PLAINTEXT);
 	if (hdr.dport == public_port && standby_is_active(&since))
 		return pass_to_standby(skb, &hdr, since);

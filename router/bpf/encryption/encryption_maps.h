@@ -74,6 +74,7 @@ enum destination {
 	DESTINATION_FRONTEND_IP, // the other ports of such an address
 	DESTINATION_NODE_FRONTEND, // a hostPort or a Service's port, on a node's address
 	DESTINATION_THIS_NODE, // an address that the peers accept as this node's
+	DESTINATION_OWN_HOST_PORT, // one without a Pod object, with an address of all ones
 };
 
 enum counter {

@@ -54,6 +54,7 @@ pub(crate) enum Destination {
     FrontendIp,
     NodeFrontend,
     ThisNode,
+    OwnHostPort,
 }
 
 /// `struct destination_key`.

@@ -73,6 +73,8 @@ pub struct SteeringTable {
     pub frontends: Vec<Frontend>,
     /// The NodePorts, which may be reached on other nodes only with encryption.
     pub node_ports: Vec<(Protocol, u16)>,
+    /// This node's hostPorts without a Pod object, which other nodes may not have learned.
+    pub own_host_ports: Vec<(Protocol, u16)>,
 }
 
 impl SteeringTable {
@@ -89,17 +91,18 @@ impl SteeringTable {
             add(frontend.into(), Destination::Frontend);
             add(frontend.address.into(), Destination::FrontendIp);
         }
-        for &(protocol, port) in &self.node_ports {
-            let address = Ipv6Addr::UNSPECIFIED.into();
-            add(
-                Frontend {
-                    address,
+        for (ports, bits, destination) in [
+            (&self.node_ports, 0, Destination::Frontend),
+            (&self.own_host_ports, u128::MAX, Destination::OwnHostPort),
+        ] {
+            for &(protocol, port) in ports {
+                let frontend = Frontend {
+                    address: Ipv6Addr::from_bits(bits).into(),
                     protocol,
                     port,
-                }
-                .into(),
-                Destination::Frontend,
-            );
+                };
+                add(frontend.into(), destination);
+            }
         }
         for &address in &self.cluster_ips {
             add(address.into(), Destination::ClusterIp);

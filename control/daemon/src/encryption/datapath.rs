@@ -140,6 +140,7 @@ impl Datapath {
             own_addresses: plan.own_addresses.clone(),
             vteps: plan.vteps.clone(),
             node_ports: plan.node_ports.clone(),
+            own_host_ports: plan.own_host_ports.iter().copied().collect(),
             frontends: [&plan.frontends[..], &plan.host_ports].concat(),
             cluster_ips: plan.cluster_ips.clone(),
             ..SteeringTable::default()

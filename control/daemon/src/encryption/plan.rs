@@ -174,6 +174,8 @@ pub(super) struct Plan {
     pub(super) node_ports: Vec<(Protocol, u16)>,
     /// The hostPorts of all nodes' pods.
     pub(super) host_ports: Vec<Frontend>,
+    /// This node's hostPorts that have no Pod object.
+    pub(super) own_host_ports: Ports,
     /// The hostPorts that this node advertises.
     pub(super) advertised_host_ports: Vec<String>,
     /// This node's hostPorts that some other nodes cannot learn.
@@ -248,6 +250,7 @@ impl Plan {
         let (own_name, listed) = (&inputs.desired.config().node.name, &encryption.host_ports);
         let own = host_ports::undeclared(&inputs.desired, inputs.cluster.as_deref());
         self.advertised_host_ports = host_ports::encode(&own);
+        self.own_host_ports.clone_from(&own);
         let mut known = host_ports::decode(&self.advertised_host_ports);
         // A node whose key is configured receives no advertisements, and manifests have none.
         let config = inputs.desired.config();

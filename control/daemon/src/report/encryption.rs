@@ -40,8 +40,9 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let ports = &status.unknown_host_ports;
     let unknown = (status.summary.required && total > 0 && !ports.is_empty()).then(|| {
         let text = format!(
-            "other nodes cannot learn of {} hostPorts, so their hosts reach them in plaintext: {:?}",
-            ports.len(), &ports[..ports.len().min(8)]
+            "other nodes cannot learn of {} hostPorts, so their hosts' plaintext is dropped: {:?}",
+            ports.len(),
+            &ports[..ports.len().min(8)]
         );
         let fix = "list them as `host_ports` in [encryption] on all nodes";
         NodeProblem::minor(SUBJECT, text, Some(fix.to_owned()))
