@@ -9,7 +9,10 @@ use std::time::Duration;
 use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::common::{Namespace, Pod, Topology, address_echo_server, probe_addresses, wait_for};
+use crate::common::{
+    Namespace, Pod, SERVICE, TestAttachMode, Topology, address_echo_server, kernel_version,
+    probe_addresses, wait_for,
+};
 
 const NODE: &str = "192.0.2.1";
 /// The number of server ports. Each client port has a flow to every one.
@@ -38,6 +41,8 @@ fn sysctl(node: &Namespace, name: &str) -> usize {
 struct Load {
     servers: Vec<UdpSocket>,
     table_size: usize,
+    /// Returns the source address for a client port.
+    source: fn(u16) -> Ipv4Addr,
 }
 
 impl Load {
@@ -55,6 +60,7 @@ impl Load {
         Self {
             servers: node.enter(|| (0..SERVERS).map(bind).collect()),
             table_size: sysctl(node, "max"),
+            source: |_| Ipv4Addr::UNSPECIFIED,
         }
     }
 
@@ -104,7 +110,7 @@ impl Load {
     fn send(&self, pod: &Pod, percent: Range<usize>, is_answered: bool) {
         pod.namespace.enter(|| {
             for port in self.ports(percent) {
-                let client = UdpSocket::bind(("0.0.0.0", port)).expect("a socket");
+                let client = UdpSocket::bind(((self.source)(port), port)).expect("a socket");
                 for server in &self.servers {
                     let to = server.local_addr().expect("an address");
                     client.send_to(&[0], to).expect("a datagram");
@@ -133,6 +139,25 @@ fn assert_room_for(pod: &Pod, node: &Namespace) {
     let percent = sysctl(node, "count") * 100 / sysctl(node, "max");
     assert!(percent < 99, "the table is {percent} % full");
     assert!((0..50).all(|_| connects(pod)));
+}
+
+/// Sends 20 queries from new sockets to a ClusterIP, and returns how many nftables sees.
+fn queries_in_kernel(pod: &Pod, node: &Namespace) -> usize {
+    let service = SERVICE[0];
+    node.run(&format!(
+        "nft add table ip t ; add chain ip t in {{ type filter hook prerouting priority raw ; }} ; \
+         flush table ip t ; add rule ip t in ip daddr {service} counter"
+    ));
+    for _ in 0..20 {
+        let socket = pod.namespace.enter(|| UdpSocket::bind("0.0.0.0:0"));
+        (socket.and_then(|it| it.send_to(&[0], (service, 80)))).expect("a datagram");
+    }
+    let rule = node.run("nft list table ip t");
+    let mut words = rule.split_whitespace().skip_while(|it| *it != "packets");
+    words
+        .nth(1)
+        .and_then(|it| it.parse().ok())
+        .expect("a count")
 }
 
 fn has_quota_drops(cluster: &Topology<3>) -> bool {
@@ -203,6 +228,32 @@ fn full_table_of_assured_flows_denies_only_their_pod() {
 }
 
 #[test]
+fn full_table_of_granted_sources_denies_only_their_pod() {
+    let cluster = Topology::web_service("");
+    let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
+    let (mut load, _server) = (Load::new(node), address_echo_server(node));
+    let grant = "[[source_grants]]\npods = ['veth-app']\nprefixes = ['10.8.0.0/16']\n";
+    cluster.agents[0].reload(|it| format!("{it}\n{grant}"));
+    app.namespace.run("ip route add local 10.8.0.0/16 dev lo");
+    node.run(&format!("ip route add 10.8.0.0/16 via {}", app.v4()));
+    load.source = |port| Ipv4Addr::from_bits(0x0a08_0000 + u32::from(port));
+    wait_for("the grant", || {
+        load.send(app, 0..1, true);
+        node.run("conntrack -L -s 10.8.4.0").contains("udp")
+    });
+    load.pin(app, 0..86);
+    load.pin(app, 86..99);
+    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
+    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
+    assert!((90..98).contains(&percent), "{percent} % are assured");
+    assert!((0..50).all(|_| connects(near)));
+    wait_for("the report", || {
+        load.send(app, 99..100, false);
+        (cluster.agents[0].problems_text()).contains("veth-app (10.8.0.0) is above its share")
+    });
+}
+
+#[test]
 fn full_table_of_held_back_handshakes_denies_only_their_pod() {
     let mut cluster = Topology::web_service("");
     let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
@@ -249,6 +300,8 @@ fn full_table_of_closed_connections_denies_only_their_pod_without_the_agent() {
     wait_for("the pods' network", || connects(app) && connects(near));
     load.send_tcp(app, node, 0..40, &CONNECTION);
     cluster.agents[0].kill();
+    // The agent's last lease may outlast the whole burst.
+    node.run("nft flush set inet viaduct quota_lease ; add element inet viaduct quota_lease { 0 timeout 1h }");
     // A reused port replaces its entry, so it must not count twice.
     load.send_tcp(app, node, 0..75, &CONNECTION);
     assert!(sysctl(node, "count") > load.table_size * 74 / 100);
@@ -262,7 +315,13 @@ fn full_table_of_assured_and_unanswered_flows_denies_only_their_pod() {
     let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
     let (load, _server) = (Load::new(node), address_echo_server(node));
     wait_for("the pods' network", || connects(app) && connects(near));
+    if TestAttachMode::from_env() == TestAttachMode::FastPath && kernel_version() >= [6, 6] {
+        wait_for("the fast path", || queries_in_kernel(app, node) == 0);
+    }
     load.pin(app, 0..86);
+    wait_for("the quota to see queries to a ClusterIP", || {
+        queries_in_kernel(app, node) == 20
+    });
     wait_for("the end of the agent's lease", || {
         !node
             .run("nft list set inet viaduct quota_lease")

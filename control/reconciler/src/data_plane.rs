@@ -179,6 +179,10 @@ pub trait DataPlane: Send {
     /// about NATed connections that the datapath has cached.
     fn set_ruleset_epoch(&mut self, _epoch: u32) {}
 
+    /// Sets whether the datapath must leave new conntrack entries to the kernel, whose rules count
+    /// them for the quota.
+    fn set_quota_sees_flows(&mut self, _is_needed: bool) {}
+
     /// Sets the Services, whether nftables has them, and the host's addresses. Once this returns,
     /// the datapath must open no UDP flow to a removed backend.
     fn set_services(

@@ -118,12 +118,22 @@ pub struct PortStatus {
     pub network: String,
     /// The pod's IP addresses.
     pub addresses: Vec<IpAddr>,
+    /// The further prefixes from which the pod may send.
+    pub granted_sources: Vec<IpNet>,
     /// The pod's MAC, if known.
     pub mac: Option<MacAddr>,
     /// Whether the datapath forwards the pod's packets.
     pub state: PortState,
     /// The ifindex that the datapath is attached to, if any.
     pub attached_index: Option<u32>,
+}
+
+impl PortStatus {
+    /// Returns whether the pod may send from `address`.
+    pub fn has_source(&self, address: IpAddr) -> bool {
+        self.addresses.contains(&address)
+            || self.granted_sources.iter().any(|it| it.contains(&address))
+    }
 }
 
 /// Whether the datapath forwards a pod's packets.

@@ -9,8 +9,9 @@
 // link kfuncs, and older kernels lack them. It must read no globals.
 //
 // The kernel opens the flow instead before Linux 6.6, without BTF or the JIT, while the agent is
-// down, after XDP, or if `nf_conntrack_udp_timeout` is 3 seconds or less. It also does for a Service
-// with session affinity, over 64 backends or a backend outside the pod network.
+// down, after XDP, or if `nf_conntrack_udp_timeout` is 3 seconds or less. It also does while the
+// conntrack quota counts unanswered flows, and for a Service with session affinity, over 64
+// backends or a backend outside the pod network.
 //
 // The conntrack entry starts as if it had seen a reply, so no packet of the flow has
 // `ct state new`. Its timeout becomes `nf_conntrack_udp_timeout_stream` once the kernel forwards

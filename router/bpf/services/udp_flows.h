@@ -15,7 +15,7 @@
 struct udp_config {
 	__u32 timeout_ms; // of a new conntrack entry; 0 if the fast path opens no flows
 	__u32 min_stream_jiffies; // three quarters of a stream's timeout
-	__u32 has_services; // 0 if `backend_slots` has no UDP frontend, or may differ from nftables
+	__u32 has_services; // 0 if the kernel has to open the flows to Services, or there are none
 };
 
 DEFINE_ARRAY(udp_config, 1, struct udp_config);

@@ -1,8 +1,8 @@
 //! Loads and configures the program that opens UDP flows (`router/bpf/services/udp_flows.bpf.c`).
 
-use std::fs;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
+use std::{fs, mem};
 
 use aya::Ebpf;
 use libbpf_rs::{MapCore, MapFlags};
@@ -82,6 +82,8 @@ pub(super) struct UdpFlows {
     gauges: Option<LruGauges>,
     /// Whether nftables has the same Services.
     services_are_current: bool,
+    /// Whether the conntrack quota has to see every new flow.
+    is_paused: bool,
     /// `None` while the fast path opens no flows.
     limits: Option<UdpConfig>,
     config: MirroredArray<UdpConfig>,
@@ -97,6 +99,7 @@ impl UdpFlows {
                 .map_err(failed("cannot load the BPF programs"))?,
             gauges: None,
             services_are_current: false,
+            is_paused: false,
             limits: None,
             config: MirroredArray::from_ebpf(ebpf, "udp_config")?,
             services: BackendSlots::from_ebpf(ebpf)?,
@@ -116,6 +119,7 @@ impl UdpFlows {
 
     fn write_config(&mut self) {
         let has_services = self.services_are_current
+            && !self.is_paused
             && self.services.used_by_udp > 0
             && self.services.map.problem().is_none();
         let config = self.limits.map(|it| UdpConfig {
@@ -188,6 +192,13 @@ impl BpfDatapath {
     pub fn allow_udp_services(&mut self, is_allowed: bool) {
         self.udp_flows.services_are_current = is_allowed;
         self.udp_flows.write_config();
+    }
+
+    /// Sets whether new UDP flows go to the kernel, so that the conntrack quota counts them.
+    pub fn pause_udp_flows(&mut self, is_paused: bool) {
+        if mem::replace(&mut self.udp_flows.is_paused, is_paused) != is_paused {
+            self.udp_flows.write_config();
+        }
     }
 
     /// Writes the backends, and starts opening UDP flows once a Service needs that.

@@ -263,6 +263,10 @@ impl DataPlane for RouterDataPlane {
         self.router.lock().programs.set_ruleset_epoch(epoch);
     }
 
+    fn set_quota_sees_flows(&mut self, is_needed: bool) {
+        self.router.lock().programs.pause_udp_flows(is_needed);
+    }
+
     fn set_services(
         &mut self,
         rules: &Arc<ServiceRuleset>,

@@ -44,7 +44,7 @@ impl ConntrackUsage {
 pub(super) fn quota_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let denied = view.agent.slow_path.iter().flat_map(|it| &it.over_quota);
     let problems = denied.map(|address| {
-        let local = (view.agent.ports.iter()).find(|it| it.addresses.contains(address));
+        let local = (view.agent.ports.iter()).find(|it| it.has_source(*address));
         let pod = local.map_or("on another node", |it| &it.name);
         let text = format!(
             "the conntrack table is nearly full, and the pod {pod} ({address}) is above its share: \

@@ -243,6 +243,7 @@ mod tests {
             renamed_from: None,
             network: "default".into(),
             addresses: vec!["10.42.1.10".parse().unwrap()],
+            granted_sources: Vec::new(),
             mac: Some(MacAddr([2, 0, 0, 0, 0, 1])),
             state: AgentPortState::Down {
                 reason: "gone".into(),

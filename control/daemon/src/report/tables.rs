@@ -64,11 +64,9 @@ impl TableSample {
             flows.iter().flat_map(FlowsHandle::usage).collect()
         });
         let mut tables: Vec<_> = caches.await.unwrap_or_default();
-        // The other sets hold flags, or cannot fill up before these.
+        // The other sets hold heartbeats.
         let is_table = |name: &str| {
-            name.starts_with("sticky")
-                || name.starts_with(UNTRACKED_FLOWS)
-                || name == "quota_samples"
+            (["sticky", "quota_", UNTRACKED_FLOWS].iter()).any(|it| name.starts_with(it))
         };
         let sets = dynamic_sets(is_table).await.unwrap_or_default();
         tables.extend(sets.into_iter().map(|set| {
@@ -169,7 +167,7 @@ fn bpf_map(gauge: &MapGauge) -> TableUsage {
 /// Returns the name of the pod that has `ip`, or else the IP.
 pub(super) fn client_name(view: &ReportView<'_>, ip: IpAddr) -> String {
     let mut ports = view.agent.ports.iter();
-    if let Some(port) = ports.find(|it| it.addresses.contains(&ip)) {
+    if let Some(port) = ports.find(|it| it.has_source(ip)) {
         let pods = PodLookup::new(view.state);
         let pod = pods.by_port(port);
         return pod.map_or_else(|| port.name.clone(), ToString::to_string);

@@ -337,6 +337,7 @@ impl<D: DataPlane> Agent<D> {
                     self.fallback_sync_at = Some(now);
                 }
                 self.reconciler.set_fallback_status(fallback.status());
+                (self.reconciler.data_plane).set_quota_sees_flows(fallback.is_conntrack_crowded());
             }
         }
         let due = self.reconciler.ports.due(now);

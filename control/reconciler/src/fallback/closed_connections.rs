@@ -7,13 +7,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use tracing::debug;
 use viaduct_mounts::sysctl;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::KernelSets;
 
-use crate::ruleset::conntrack_quota::CLOSED;
 use crate::ruleset::conntrack_quota::crowding::ID_SETS;
+use crate::ruleset::conntrack_quota::{CLOSED, sampling_intervals};
 use crate::sysctls::conntrack_size;
 
 /// The values of `enum tcp_conntrack` that may yield, each with the name of its timeout.
@@ -26,7 +27,7 @@ const STATES: [(u8, &str); 4] = [
 /// The seconds for which an entry stays after its last packet. They cover a few retransmissions.
 const MIN_IDLE: u32 = 3;
 /// The elements of [`CLOSED`] that make a dump worthwhile. They stand for 3 to 6 % of the table.
-const MIN_SAMPLES: usize = 8;
+const MIN_SAMPLES: usize = 16;
 /// The intervals between checks, below and above half of the table.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
@@ -63,20 +64,38 @@ async fn evict(sets: &KernelSets, kept: u32) -> io::Result<u32> {
         timeouts.insert(state, text.trim().parse::<u32>().unwrap_or(0));
     }
     let mut closed = HashMap::<_, u32>::new();
-    let mut deleted = BTreeSet::new();
-    retain_conntrack_entries(|entry| {
+    let [interval, _] = sampling_intervals(conntrack_size::current().unwrap_or(0));
+    let (samples, deleted) = watch::channel(BTreeSet::new());
+    let evict = retain_conntrack_entries(|entry| {
         let timeout = entry.tcp_state.and_then(|it| timeouts.get(&it));
         if timeout.is_none_or(|it| it.saturating_sub(entry.seconds_left) <= MIN_IDLE) {
             return true;
         }
         let count = closed.entry(entry.client).or_default();
         *count += 1;
-        deleted.extend((*count > kept).then_some(entry.id));
+        if *count > kept && u32::from_be_bytes(entry.id).is_multiple_of(interval) {
+            samples.send_if_modified(|it| it.insert(entry.id));
+        }
         *count <= kept
-    })
-    .await?;
-    for name in ID_SETS {
-        (sets.delete(name, |key| deleted.contains(key)).await).map_err(io::Error::other)?;
+    });
+    let release = async || {
+        let ids = deleted.borrow().clone();
+        for name in ID_SETS {
+            (sets.delete(name, |key| ids.contains(key)).await).map_err(io::Error::other)?;
+        }
+        io::Result::Ok(())
+    };
+    // The quota must see the room before the dump ends, or it would deny a busy pod.
+    let release_early = async {
+        loop {
+            tokio::time::sleep(BUSY_INTERVAL).await;
+            release().await?;
+        }
+    };
+    tokio::select! {
+        result = evict => result?,
+        result = release_early => return result,
     }
+    release().await?;
     Ok(closed.values().map(|it| it.saturating_sub(kept)).sum())
 }

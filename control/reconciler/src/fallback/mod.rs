@@ -34,7 +34,6 @@ mod sync_entries;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -114,8 +113,8 @@ pub(crate) struct Fallback {
     lacks_zones: bool,
     owners: AddressOwners,
     pub(crate) tracked_flows: Option<Arc<dyn TrackedFlows>>,
-    /// The IPs that the conntrack quota denies. `None` before the start.
-    over_quota: Option<watch::Receiver<BTreeSet<IpAddr>>>,
+    /// The conntrack quota's state. `None` before the start.
+    quota: Option<watch::Receiver<quota_samples::QuotaState>>,
     /// Tracks whether the nftables table in the kernel enforces the current network policies yet.
     state: RulesetState,
     /// Tracks the host's routes and addresses that overlap the cluster prefixes.
@@ -171,7 +170,7 @@ impl Fallback {
             lacks_zones: false,
             owners: AddressOwners::default(),
             tracked_flows: None,
-            over_quota: None,
+            quota: None,
             state: RulesetState::Starting,
             overlaps: OverlapWatch::new(overlaps),
             firewall: Box::new(Firewall::new(options.learned_addresses.clone())),
@@ -316,11 +315,16 @@ impl Fallback {
         &self.status
     }
 
+    /// Returns whether the conntrack quota has to see every new flow.
+    pub(crate) fn is_conntrack_crowded(&self) -> bool {
+        self.quota.as_ref().is_some_and(|it| it.borrow().is_crowded)
+    }
+
     /// Updates the conntrack quota's status, and deletes the state of ended pods. Returns whether a
     /// sync is needed.
     pub(crate) async fn maintain(&mut self) -> bool {
-        if let Some(denied) = &self.over_quota {
-            self.status.over_quota.clone_from(&denied.borrow());
+        if let Some(quota) = &self.quota {
+            self.status.over_quota.clone_from(&quota.borrow().denied);
         }
         self.owners.maintain(PodState::of(self)).await
     }
@@ -348,7 +352,7 @@ impl Fallback {
         }
         let sets = self.firewall.table.kernel_sets();
         self.owners.load(&sets).await;
-        self.over_quota = Some(quota_samples::spawn(sets));
+        self.quota = Some(quota_samples::spawn(sets));
         if self.policies.is_some() {
             self.flowtables = Some(Flowtables::start().await);
         }

@@ -5,9 +5,11 @@ mod crowding_lease;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::iter::successors;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use tokio::sync::watch;
 use tracing::debug;
 use viaduct_netlink::retain_conntrack_entries;
@@ -24,15 +26,25 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a dump of the conntrack table, as a multiple of the time that it took.
 pub(super) const PAUSE_FACTOR: u32 = 20;
 
-/// Starts the tasks that publish the denied IPs and evict closed connections. They end when the
-/// receiver is dropped.
-pub(super) fn spawn(sets: KernelSets) -> watch::Receiver<BTreeSet<IpAddr>> {
-    let (sender, receiver) = watch::channel(BTreeSet::new());
+/// The state of the quota.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct QuotaState {
+    /// The clients whose new flows are dropped. A granted prefix appears as its first address.
+    pub(super) denied: BTreeSet<IpAddr>,
+    /// Whether so many entries are pinned that the rules have to count unanswered flows.
+    pub(super) is_crowded: bool,
+}
+
+/// Starts the tasks that publish the state and evict closed connections. They end when the receiver
+/// is dropped.
+pub(super) fn spawn(sets: KernelSets) -> watch::Receiver<QuotaState> {
+    let (sender, receiver) = watch::channel(QuotaState::default());
     let (own_sets, own_sender) = (sets.clone(), sender.clone());
     tokio::spawn(async move {
+        let publish = |is_crowded| own_sender.send_modify(|it| it.is_crowded = is_crowded);
         tokio::select! {
             () = closed_connections::run(&own_sets, PAUSE_FACTOR) => {}
-            () = crowding_lease::run(&own_sets) => {}
+            () = crowding_lease::run(&own_sets, publish) => {}
             () = own_sender.closed() => {}
         }
     });
@@ -41,10 +53,11 @@ pub(super) fn spawn(sets: KernelSets) -> watch::Receiver<BTreeSet<IpAddr>> {
         while !sender.is_closed() {
             tokio::time::sleep(POLL_INTERVAL).await;
             if sets.keys(FULL).await.unwrap_or_default().is_empty() {
-                sender.send_replace(BTreeSet::new());
+                sender.send_modify(|it| it.denied.clear());
                 continue;
             }
-            sender.send_replace(denied(&sets).await.unwrap_or_default());
+            let denied = denied(&sets).await.unwrap_or_default();
+            sender.send_modify(|it| it.denied = denied);
             // A flush or a resize ends the pause.
             let (began, size) = (Instant::now(), conntrack_size::current());
             let is_half_empty = conntrack_size::used() < size.map(|it| it / 2);
@@ -94,10 +107,14 @@ pub(super) async fn prune(sets: &KernelSets, table_size: u32) -> io::Result<()> 
             stale.remove(&entry.id[..]);
         }
         if id.is_multiple_of(slot_interval) {
-            stale.remove(&match entry.client {
-                IpAddr::V4(it) => [&it.octets()[..], &slot(entry.id)].concat(),
-                IpAddr::V6(it) => [&it.octets()[..], &slot(entry.id)].concat(),
-            });
+            // The key of a granted source is its prefix, of any length.
+            let prefixes = successors(Some(IpNet::from(entry.client)), IpNet::supernet);
+            for prefix in prefixes {
+                stale.remove(&match prefix.network() {
+                    IpAddr::V4(it) => [&it.octets()[..], &slot(entry.id)].concat(),
+                    IpAddr::V6(it) => [&it.octets()[..], &slot(entry.id)].concat(),
+                });
+            }
         }
         true
     })
@@ -114,7 +131,7 @@ pub(super) async fn forget(
     pods: &BTreeSet<IpAddr>,
     ids: &BTreeSet<[u8; 4]>,
 ) -> Result<(), NftError> {
-    for name in [[SAMPLES, OVERFLOW, SLOT_OWNERS], ID_SETS].concat() {
+    for name in [&[SAMPLES, OVERFLOW, SLOT_OWNERS][..], &ID_SETS].concat() {
         sets.delete(name, |key| ids.contains(key)).await?;
     }
     for family in Family::ALL {

@@ -179,6 +179,7 @@ fn port_status(id: PortId, port: &Port, all: &AgentOptions) -> PortStatus {
         renamed_from: (port.interface() != options.interface).then(|| options.interface.clone()),
         network: network_name(all, options.network),
         addresses: options.addresses.clone(),
+        granted_sources: options.granted_sources.clone(),
         mac: port.mac(),
         state,
         attached_index: port.attached(),

@@ -10,8 +10,9 @@
 //!
 //! - **The total.** The capacity of [`SAMPLES`] is the limit. A failed insertion sets [`FULL`]. Until
 //!   then, a new flow costs one lookup in that empty set.
-//! - **The share.** A rarer sample occupies one of its pod's [`SLOTS`], which form groups. The pod is
-//!   above its share if no group is empty. That takes about a tenth of the table.
+//! - **The share.** A rarer sample occupies one of its [client](clients)'s [`SLOTS`], which form
+//!   groups. The client is above its share if no group is empty. That takes about 4 % of the table,
+//!   so a pod's second address cannot fill the room that its first one has to leave.
 //! - **Open flows.** Conntrack assures a flow before a rule can see its entry, so a pod could pin
 //!   earlier UDP flows, or complete handshakes that it has held back. Once those fill [`OVERFLOW`],
 //!   the pod's packets of that protocol are dropped before conntrack.
@@ -19,22 +20,22 @@
 //! The agent removes the samples of entries that are deleted (`fallback/quota_samples.rs`).
 //! [`crowding`] covers the entries that are not pinned.
 
+mod clients;
 pub(crate) mod crowding;
 
-use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use viaduct_nftables::Direction::Original;
-use viaduct_nftables::Field::{Constant, CtId, CtSaddr, CtStatus, IpFamily, L4Proto, Mark, Saddr};
+use viaduct_nftables::Field::{Constant, CtId, CtStatus, IpFamily, L4Proto, Mark, Saddr};
 use viaduct_nftables::{
     Chain, Expr, Family, Field, Hook, Rule, RuleDrop, Set, Table, Value, priority,
 };
 
+use self::clients::Clients;
 use self::crowding::{RECENT_SLOTS, RECORD_ASSURED};
 use super::node_sets::NodeSets;
-use super::{notrack, of_family};
-use crate::options::NetworkOptions;
+use super::notrack;
+use crate::options::{NetworkOptions, PortOptions};
 
 /// The chain that drops and counts the packets above the quota.
 const CHAIN: &str = "conntrack_quota";
@@ -56,7 +57,7 @@ pub(crate) const OVERFLOW: &str = "quota_overflow";
 pub(crate) const CLOSED: &str = "quota_closed";
 /// The set of the IDs of the entries that occupy a slot.
 pub(crate) const SLOT_OWNERS: &str = "quota_slot_owners";
-/// The sets, one per family, of the occupied slots: a pod's IP and a [`slot`].
+/// The sets, one per family, of the occupied slots: a client and a [`slot`].
 pub(crate) const SLOTS: &str = "quota_slots";
 /// The sets, one per family, of the IPs that have lately lost a packet to the quota.
 pub(crate) const DENIED: &str = "quota_denied";
@@ -70,7 +71,7 @@ const PROBING: &str = "quota_probing";
 /// The highest number of samples in a full table. The total's standard error is at most 1 %.
 const MAX_SAMPLES: u32 = 16_384;
 /// The number of samples for each one that gets a slot.
-const SAMPLES_PER_SLOT: u32 = 64;
+const SAMPLES_PER_SLOT: u32 = 32;
 /// The number of a pod's groups of slots, and of the slots in each group.
 const GROUPS: u8 = 8;
 /// The room in [`SAMPLES`] that clears [`FULL`]. Each episode loses a sample, so it must be well
@@ -122,6 +123,7 @@ pub(super) fn fill(
     table: &mut Table,
     network: &NetworkOptions,
     nodes: &NodeSets,
+    pods: &[PortOptions],
     table_size: u32,
 ) -> QuotaRules {
     let [interval, slot_interval] = sampling_intervals(table_size);
@@ -129,16 +131,20 @@ pub(super) fn fill(
     add_sets(table, &families, table_size / interval);
     let closed = is_closed().then(&is_sampled(slot_interval));
     let mut rare = vec![closed.then(&update_sample(CLOSED, seconds(120)))];
-    let (mut deny, mut block, mut from_pods) = (Vec::new(), Vec::new(), Vec::new());
-    for own in network.own_addresses() {
-        let family = Family::of(own);
-        let from_pod = opened_by_pod(table, network, nodes, own);
-        rare.push((is_sampled(slot_interval).then(&from_pod)).jump(named(RECORD_SLOT, family)));
-        table.add_chain(named(RECORD_SLOT, family), record_slot(family));
-        deny.push(Rule::new().update_set(named(DENIED, family), Saddr(family), None, seconds(30)));
-        let blocked = Rule::new().in_set([Saddr(family), L4Proto], named(BLOCKED, family));
+    let clients = Clients::all(table, network, nodes, pods);
+    let (mut deny, mut block, mut check) = (Vec::new(), Vec::new(), Vec::new());
+    for it in &clients {
+        rare.push((is_sampled(slot_interval).then(&it.opened())).jump(it.chain(RECORD_SLOT)));
+        table.add_chain(it.chain(RECORD_SLOT), record_slot(it));
+        deny.push((it.sent()).update_set(named(DENIED, it.family), it.sender(), None, seconds(30)));
+        let blocked = (it.sent()).in_set(it.sender().concat(L4Proto), named(BLOCKED, it.family));
         block.push(blocked.goto(CHAIN));
-        from_pods.push((family, from_pod));
+        if it.is_granted() {
+            table.add_chain(it.chain(CHECK_SHARE), Chain::new(check_share(it)));
+            check.push(it.opened().goto(it.chain(CHECK_SHARE)));
+        } else {
+            check.extend(check_share(it));
+        }
     }
     table.add_chain(BLOCK, Chain::new(block));
     let is_full = Rule::new().in_set(flag(), FULL);
@@ -146,18 +152,18 @@ pub(super) fn fill(
     deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).drop(RuleDrop::ConntrackQuota)));
     table.add_chain(CHAIN, Chain::new(deny));
     table.add_chain(RECORD, record(rare));
-    table.add_chain(BLOCK_CLIENT, block_client(&families));
+    table.add_chain(BLOCK_CLIENT, block_client(&clients));
     for set in [SAMPLES, OVERFLOW] {
         let rules = follow_timeout(|timeout| update_sample(set, timeout));
         table.add_chain(timeout_chain(set), Chain::new(rules));
     }
-    table.add_chain(CHECK_SHARE, check_share(&families));
+    table.add_chain(CHECK_SHARE, Chain::new(check));
     table.add_chain(PROBE, probe());
     table.add_chain(ADMIT, admit(&families));
 
     let assured = Rule::new().has_flag(CtStatus, Value::ASSURED);
     let sample = assured.then(&is_sampled(interval)).goto(RECORD);
-    let mut admit = crowding::fill(table, &from_pods, table_size);
+    let mut admit = crowding::fill(table, &clients, table_size);
     // Only a flow's first packet has an unconfirmed entry.
     let is_first = Rule::new().is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED);
     admit.push(is_first.in_set(flag(), FULL).goto(ADMIT));
@@ -168,7 +174,7 @@ pub(super) fn fill(
 
 /// Adds the dynamic sets. A table that is full of pinned entries would have `samples` samples.
 fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
-    let (limit, overflow) = (samples * 9 / 10, samples / 20);
+    let (limit, overflow) = (samples * 9 / 10, samples / 32);
     for (name, size) in [
         (SAMPLES, limit),
         (OVERFLOW, overflow),
@@ -190,29 +196,6 @@ fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
             table.add_set(named(name, family), set.dynamic(samples));
         }
     }
-}
-
-/// Matches the flows of pods, in the family of this node's overlay address `own`. Nodes are exempt,
-/// because they SNAT many clients to their overlay addresses.
-fn opened_by_pod(
-    table: &mut Table,
-    network: &NetworkOptions,
-    nodes: &NodeSets,
-    own: IpAddr,
-) -> Rule {
-    let family = Family::of(own);
-    let (client, exempt) = (CtSaddr(Original, family), named("node_overlay_ip", family));
-    table.add_set(&*exempt, nodes.overlay_addresses(family));
-    // A gateway address differs from its node's overlay address only in the last bit.
-    let node = match (network.snat_to_gateway, family) {
-        (false, _) => client.into(),
-        (true, Family::V4) => client.masked(IpAddr::from((!1_u32).to_be_bytes())),
-        (true, Family::V6) => client.masked(IpAddr::from((!1_u128).to_be_bytes())),
-    };
-    Rule::new()
-        .is_any_of(client, of_family(&network.cluster_prefixes, family))
-        .is_not(client, own)
-        .not_in_set(node, exempt)
 }
 
 /// Returns the chain for the packets of sampled entries. It starts with `rules`.
@@ -237,25 +220,25 @@ fn record(mut rules: Vec<Rule>) -> Chain {
     Chain::new(rules)
 }
 
-fn block_client(families: &[Family]) -> Chain {
+fn block_client(clients: &[Clients]) -> Chain {
     let mut rules = vec![Rule::new().jump(CHECK_SHARE)];
-    rules.extend(families.iter().map(|&it| {
-        let key = [CtSaddr(Original, it), L4Proto];
-        Rule::new().update_set(named(BLOCKED, it), key, None, seconds(10))
+    rules.extend(clients.iter().map(|it| {
+        let key = it.opener().concat(L4Proto);
+        (it.opened()).update_set(named(BLOCKED, it.family), key, None, seconds(10))
     }));
     Chain::new(rules)
 }
 
 /// Returns the client and the [`slot`] of a packet's entry.
-pub(super) fn slot_key(family: Family) -> Expr {
-    Expr::from(CtSaddr(Original, family)).concat(CtId.masked(slot([u8::MAX; 4])))
+fn slot_key(clients: &Clients) -> Expr {
+    clients.opener().concat(CtId.masked(slot([u8::MAX; 4])))
 }
 
 /// Returns the chain that gives a free slot to an entry. Only that entry can release the slot, or a
 /// pod's short connections would hide its long ones.
-fn record_slot(family: Family) -> Chain {
-    let slots = &*named(SLOTS, family);
-    let key = || slot_key(family);
+fn record_slot(clients: &Clients) -> Chain {
+    let slots = &*named(SLOTS, clients.family);
+    let key = || slot_key(clients);
     let update = |timeout| {
         Rule::new()
             .update_set(slots, key(), None, timeout)
@@ -273,18 +256,17 @@ fn record_slot(family: Family) -> Chain {
     Chain::new(rules.into_iter().chain(follow_timeout(update)))
 }
 
-/// Returns the chain that accepts a packet unless its flow's client is a pod above its share.
-fn check_share(families: &[Family]) -> Chain {
-    let is_empty = |family, group| {
+/// Returns the rules that accept a packet unless its flow's client is above its share.
+fn check_share(clients: &Clients) -> impl Iterator<Item = Rule> {
+    let is_empty = move |group| {
         (0..GROUPS).fold(Rule::new(), |rule, index| {
             let number = Constant(u32::from_ne_bytes(slot([group * GROUPS + index; 4])));
-            let key = [CtSaddr(Original, family), number];
-            rule.not_in_set(key, named(SLOTS, family))
-                .not_in_set(key, named(RECENT_SLOTS, family))
+            let key = || clients.opener().concat(number);
+            rule.not_in_set(key(), named(SLOTS, clients.family))
+                .not_in_set(key(), named(RECENT_SLOTS, clients.family))
         })
     };
-    let groups = (families.iter()).flat_map(|&it| (0..GROUPS).map(move |group| (it, group)));
-    Chain::new(groups.map(|(family, group)| is_empty(family, group).accept()))
+    (0..GROUPS).map(move |group| is_empty(group).accept())
 }
 
 /// Returns the chain for new flows while [`FULL`] is set.

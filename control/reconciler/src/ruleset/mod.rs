@@ -152,7 +152,7 @@ pub(crate) fn build_table(
     interlock::fill(&mut table, cluster, has_policies, has_services);
     notrack::fill(&mut table, network, has_policies);
     let quota = (cluster_rules.conntrack_size)
-        .map(|size| conntrack_quota::fill(&mut table, network, nodes, size));
+        .map(|size| conntrack_quota::fill(&mut table, network, nodes, &options.ports, size));
     shared_hooks::fill(&mut table, quota, has_policies, has_services);
     let source_nat = SourceNat {
         network,

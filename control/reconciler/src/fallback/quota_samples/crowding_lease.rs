@@ -18,17 +18,20 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Renews the lease forever. It starts at half of the table, so that it precedes a burst's end.
-pub(super) async fn run(sets: &KernelSets) {
+/// `publish` gets `true` while the lease is withheld.
+pub(super) async fn run(sets: &KernelSets, publish: impl Fn(bool)) {
     let mut prune_at = Instant::now();
     loop {
         let size = conntrack_size::current().unwrap_or(u32::MAX);
         let is_half_full = conntrack_size::used() > Some(size / 2);
         if !is_half_full && sets.keys(CROWDED).await.unwrap_or_default().is_empty() {
+            publish(false);
             tokio::time::sleep(CALM_INTERVAL).await;
             continue;
         }
-        if let Err(error) = renew(sets, size).await {
-            debug!(%error, "cannot renew the conntrack quota's lease; will retry");
+        match renew(sets, size).await {
+            Ok(is_renewed) => publish(!is_renewed),
+            Err(error) => debug!(%error, "cannot renew the conntrack quota's lease; will retry"),
         }
         let began = Instant::now();
         if !is_half_full && began >= prune_at {
@@ -41,17 +44,20 @@ pub(super) async fn run(sets: &KernelSets) {
     }
 }
 
-async fn renew(sets: &KernelSets, size: u32) -> Result<(), NftError> {
+/// Renews or ends the lease, and returns whether it holds.
+async fn renew(sets: &KernelSets, size: u32) -> Result<bool, NftError> {
     let [interval, _] = sampling_intervals(size);
     let pinned = sets.keys(SAMPLES).await?.len() * interval as usize;
     // With fewer buckets, the kernel's search sees more entries.
     let buckets = conntrack_size::buckets().map_or(size, |it| it.min(size));
     let needed = buckets / 100 * (100 - CROWDED_PERCENT);
-    if pinned < (size - needed) as usize {
-        sets.renew(LEASE, vec![0; 4], LEASE_TIME).await
+    let has_room = pinned < (size - needed) as usize;
+    if has_room {
+        sets.renew(LEASE, vec![0; 4], LEASE_TIME).await?;
     } else {
-        sets.delete(LEASE, |_| true).await
+        sets.delete(LEASE, |_| true).await?;
     }
+    Ok(has_room)
 }
 
 async fn end_crowding(sets: &KernelSets, size: u32) -> io::Result<()> {

@@ -7,13 +7,15 @@
 //!
 //! [`ENTRIES`] samples all assured entries, and in a crowded table the unanswered ones too. A failed
 //! insertion turns the quota on for a few seconds, unless the agent confirms that entries still yield
-//! (`fallback/quota_samples/crowding_lease.rs`).
+//! (`fallback/quota_samples/crowding_lease.rs`). That lease outlasts a crashed agent, so it covers
+//! only a few closed connections.
 
 use std::time::Duration;
 
 use viaduct_nftables::Field::{CtId, CtMark, CtTupleHash, L4Proto, Mark};
 use viaduct_nftables::{Chain, Expr, Family, Field, Hook, Rule, Set, Table, Value, priority};
 
+use super::clients::Clients;
 use super::{
     BLOCK_CLIENT, FULL, LONGEST, flag, is_closed, is_sampled, named, sampling_intervals, seconds,
     slot_key, update_sample,
@@ -32,8 +34,10 @@ const ENTRIES: &str = "quota_entries";
 const ASSURED: &str = "quota_assured";
 /// The set of the IDs of the closed connections that found no room in [`ENTRIES`].
 const CLOSED_OVERFLOW: &str = "quota_closed_overflow";
+/// The set of the IDs of those that the lease covers.
+const CLOSED_LEASED: &str = "quota_closed_leased";
 /// The sets of IDs, from which the agent removes the entries that it deletes.
-pub(crate) const ID_SETS: [&str; 3] = [ENTRIES, ASSURED, CLOSED_OVERFLOW];
+pub(crate) const ID_SETS: [&str; 4] = [ENTRIES, ASSURED, CLOSED_OVERFLOW, CLOSED_LEASED];
 /// The set that has an element once the table is crowded. The agent removes it.
 pub(crate) const CROWDED: &str = "quota_crowded";
 /// The set that has an element while the agent confirms that a new flow finds room.
@@ -58,12 +62,12 @@ const DATAGRAM_TIMEOUT: Duration = seconds(30);
 const REPLACED: Duration = Duration::from_millis(20);
 
 /// Adds the chains and sets, and returns the rules for the received packets of new flows.
-/// `from_pods` has a match for the flows of pods in each family.
-pub(super) fn fill(table: &mut Table, from_pods: &[(Family, Rule)], table_size: u32) -> Vec<Rule> {
+pub(super) fn fill(table: &mut Table, clients: &[Clients], table_size: u32) -> Vec<Rule> {
     let [interval, slot_interval] = sampling_intervals(table_size);
     let samples = table_size / interval;
     for (name, percent) in [
         (ENTRIES, 94),
+        (CLOSED_LEASED, 2),
         (CLOSED_OVERFLOW, 2),
         (ASSURED, CROWDED_PERCENT),
         (CROWDED, 1),
@@ -78,8 +82,12 @@ pub(super) fn fill(table: &mut Table, from_pods: &[(Family, Rule)], table_size: 
     );
 
     let (mut assured, mut unanswered, mut new_flow) =
-        (Vec::new(), vec![return_if_leased()], Vec::new());
-    for &(family, ref from_pod) in from_pods {
+        (Vec::new(), vec![is_leased().return_to_caller()], Vec::new());
+    for family in clients
+        .iter()
+        .filter(|it| !it.is_granted())
+        .map(|it| it.family)
+    {
         let [slots, tuples, release] =
             [RECENT_SLOTS, CLOSED_TUPLES, RELEASE].map(|it| named(it, family));
         let tuple = Field::original_tuple(family);
@@ -88,16 +96,16 @@ pub(super) fn fill(table: &mut Table, from_pods: &[(Family, Rule)], table_size: 
         table.add_set(&*tuples, Set::new(tuple).dynamic(samples));
         table.add_chain(&*release, release_replaced(family));
         new_flow.push(is_tcp().in_set(tuple, &*tuples).jump(release));
-
-        let gets_slot = || is_sampled(slot_interval).then(from_pod);
-        let occupy = |timeout| Rule::new().update_set(&*slots, slot_key(family), None, timeout);
-        assured.extend([
-            is_closed().then(&update_tuple(family, TCP_TIMEOUT)),
-            is_closed().then(&gets_slot()).then(&occupy(TCP_TIMEOUT)),
-        ]);
+        assured.push(is_closed().then(&update_tuple(family, TCP_TIMEOUT)));
+    }
+    for it in clients {
+        let slots = named(RECENT_SLOTS, it.family);
+        let gets_slot = || is_sampled(slot_interval).then(&it.opened());
+        let occupy = |timeout| Rule::new().update_set(&*slots, slot_key(it), None, timeout);
+        assured.push(is_closed().then(&gets_slot()).then(&occupy(TCP_TIMEOUT)));
         unanswered.extend([
             is_tcp().then(&gets_slot()).then(&occupy(TCP_TIMEOUT)),
-            (gets_slot().not_in_set(slot_key(family), &*slots))
+            (gets_slot().not_in_set(slot_key(it), &*slots))
                 .then(&occupy(TCP_TIMEOUT))
                 .then(&occupy(DATAGRAM_TIMEOUT)),
         ]);
@@ -125,9 +133,9 @@ fn add_record_assured(table: &mut Table, mut rules: Vec<Rule>) {
         update_both(LONGEST).goto(FOLLOW_TIMEOUT),
         Rule::new().update_set(CROWDED, flag(), None, LONGEST),
         update_sample(ENTRIES, LONGEST).goto(FOLLOW_TIMEOUT),
-        return_if_leased(),
-        enable_quota(),
         is_closed().goto(NO_ROOM),
+        is_leased().return_to_caller(),
+        enable_quota(),
     ]);
     table.add_chain(RECORD_ASSURED, Chain::new(rules));
 
@@ -141,9 +149,14 @@ fn add_record_assured(table: &mut Table, mut rules: Vec<Rule>) {
     table.add_chain(SHORTEN, Chain::new(shorten));
     table.add_chain(FOLLOW_TIMEOUT, Chain::new([is_short.goto(SHORTEN)]));
 
-    // A pod can complete and close handshakes that it has held back, without opening a flow.
-    let fits = update_sample(CLOSED_OVERFLOW, TCP_TIMEOUT).return_to_caller();
-    table.add_chain(NO_ROOM, Chain::new([fits, Rule::new().goto(BLOCK_CLIENT)]));
+    let no_room = [
+        (is_leased().then(&update_sample(CLOSED_LEASED, TCP_TIMEOUT))).return_to_caller(),
+        enable_quota(),
+        // A pod can complete and close handshakes that it has held back, without opening a flow.
+        update_sample(CLOSED_OVERFLOW, TCP_TIMEOUT).return_to_caller(),
+        Rule::new().goto(BLOCK_CLIENT),
+    ];
+    table.add_chain(NO_ROOM, Chain::new(no_room));
 }
 
 /// Returns the chain for the sampled new flows of a crowded table. It starts with `rules`. An
@@ -191,8 +204,8 @@ fn enable_quota() -> Rule {
         .update_set(FULL, flag(), None, seconds(3))
 }
 
-fn return_if_leased() -> Rule {
-    Rule::new().in_set(flag(), LEASE).return_to_caller()
+fn is_leased() -> Rule {
+    Rule::new().in_set(flag(), LEASE)
 }
 
 fn is_tcp() -> Rule {
