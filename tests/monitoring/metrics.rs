@@ -12,7 +12,7 @@ use crate::common::{
 };
 
 const METRICS_ADDRESS: &str = "127.0.0.1:7951";
-pub(super) const METRICS_CONFIG: &str = "[metrics]\nlisten = [\"127.0.0.1:7951\"]\n";
+pub(crate) const METRICS_CONFIG: &str = "[metrics]\nlisten = [\"127.0.0.1:7951\"]\n";
 
 fn http_get(from: &Namespace, path: &str) -> (u16, String) {
     let response = from.http(&format!("http://{METRICS_ADDRESS}{path}"), &[]);
@@ -31,7 +31,7 @@ pub(super) fn await_ready(node: &Namespace) {
 /// The value of each series, keyed by its name and labels.
 type ScrapedSeries = BTreeMap<String, String>;
 
-pub(super) fn scrape(from: &Namespace) -> ScrapedSeries {
+pub(crate) fn scrape(from: &Namespace) -> ScrapedSeries {
     let (status, text) = http_get(from, "/metrics");
     assert_eq!(status, 200, "{text}");
     let lines = text.lines().filter(|line| !line.starts_with('#'));

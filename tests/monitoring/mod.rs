@@ -2,7 +2,7 @@
 
 mod captures;
 mod flows;
-mod metrics;
+pub(crate) mod metrics;
 mod prometheus;
 mod shares;
 mod status_page;

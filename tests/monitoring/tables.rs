@@ -105,6 +105,7 @@ fn gauges_follow_maps_and_a_full_affinity_map_drops_nothing() {
     await_full(agent, "nft/sticky", &["the nftables set sticky is full"]);
     await_entries("nft/sticky", 65_536);
     await_entries("bpf/locals", 4);
+    await_entries("nft/quota_overflow", 0);
     if kernel_version() >= [5, 14] {
         wait_for("a socket's affinity", || {
             busy.namespace.gets_reply(Tcp, SERVICE_IP, 80)

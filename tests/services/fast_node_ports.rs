@@ -13,6 +13,7 @@ use crate::common::nat_cluster::{NODE, SERVICE, SERVICES};
 use crate::common::{
     Namespace, PYTHON, Process, TestAttachMode, Topology, decode, run_ok, script, wait_for,
 };
+use crate::monitoring::metrics::{METRICS_CONFIG, scrape};
 
 const KEY: &str = "fast_node_ports = true\n";
 const TABLE_CAPACITY: usize = 4096;
@@ -160,7 +161,10 @@ fn lasting_connections_move_to_conntrack_and_keep_their_ports() {
 /// A backend that closes first stays in TIME_WAIT, and would reject another client's SYN.
 #[test]
 fn ports_in_time_wait_are_not_reused() {
-    let cluster = cluster();
+    let mut cluster = cluster();
+    cluster.agents[0].reload(|it| format!("{it}\n{METRICS_CONFIG}"));
+    cluster.agents[0].stop();
+    cluster.agents[0].start();
     let mut client = Client::new(&cluster.outside, NODE[0]);
     let mut reuses_port = |first: &str, offset: u16| {
         let ports = TWIN_PORTS.map(|port| {
@@ -171,6 +175,11 @@ fn ports_in_time_wait_are_not_reused() {
         ports[0] == ports[1]
     };
     assert!(!reuses_port("server", 0));
+    wait_for("the gauge", || {
+        let series = "viaduct_table_entries{table=\"bpf/nodeport_holds\"}";
+        let held = scrape(&cluster.nodes[0].namespace).get(series).cloned();
+        held.is_some_and(|it| (2..1000).contains(&it.parse().expect("a number")))
+    });
     // A slow connection is handed over, which reserves its port too.
     assert!((1..5).any(|offset| reuses_port("client", offset)));
 }

@@ -6,13 +6,14 @@
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 use std::{io, ptr};
 
 use aya::Ebpf;
 use aya::maps::{Map, MapData, MapType};
 use libbpf_rs::libbpf_sys::bpf_map_lookup_batch;
 
-use crate::sys::check;
+use crate::sys::{check, now};
 
 /// The number of entries that one system call counts.
 const BATCH_SIZE: u32 = 256;
@@ -54,16 +55,18 @@ impl MapGauge {
         gauges.collect()
     }
 
-    /// Registers a gauge for a hash map whose entries are counted in the kernel.
+    /// Registers a gauge for a map whose entries are counted in the kernel. An array's values must
+    /// start with their expiry, in 32 bits of `CLOCK_MONOTONIC` seconds.
     pub(super) fn counted(name: &str, fd: BorrowedFd<'_>) -> Option<Arc<Self>> {
         let own_fd = || fd.try_clone_to_owned().ok();
         let info = MapData::from_fd(own_fd()?).ok()?.info().ok()?;
         let map = CountedMap {
             fd: own_fd()?,
             sizes: [info.key_size(), info.value_size()],
-            is_lru: match info.map_type().ok()? {
-                MapType::LruHash => true,
-                MapType::Hash => false,
+            kind: match info.map_type().ok()? {
+                MapType::LruHash => Kind::Lru,
+                MapType::Hash => Kind::Hash,
+                MapType::Array => Kind::Expiring,
                 _ => return None,
             },
         };
@@ -110,13 +113,26 @@ impl MapGauge {
 
     /// Returns whether a new entry evicts the least recently used one.
     pub const fn is_lru(&self) -> bool {
-        matches!(self.counted, Some(CountedMap { is_lru: true, .. }))
+        matches!(
+            self.counted,
+            Some(CountedMap {
+                kind: Kind::Lru,
+                ..
+            })
+        )
     }
 }
 
 #[derive(Debug)]
+enum Kind {
+    Hash,
+    Lru,
+    Expiring,
+}
+
+#[derive(Debug)]
 struct CountedMap {
-    is_lru: bool,
+    kind: Kind,
     fd: OwnedFd,
     /// The sizes of a key and of a value.
     sizes: [u32; 2],
@@ -126,15 +142,22 @@ impl CountedMap {
     /// Counts the entries. A batch lookup does not mark them as used.
     fn count(&self) -> io::Result<usize> {
         let [mut keys, mut values] = self.sizes.map(|it| vec![0_u8; (it * BATCH_SIZE) as usize]);
-        let (mut bucket, mut total) = (0_u32, 0);
+        let (mut cursor, mut total) = (None::<u32>, 0);
+        let seconds = Duration::from_nanos(now().0).as_secs();
+        let is_unexpired = |value: &&[u8]| {
+            (value.first_chunk()).is_some_and(|it| u64::from(u32::from_ne_bytes(*it)) > seconds)
+        };
         loop {
             let (mut next, mut count) = (0_u32, BATCH_SIZE);
             // SAFETY: both buffers have room for `count` entries of this map, which is not per-CPU,
-            // and a hash map's cursor is a 32-bit bucket number.
+            // and the cursor is a 32-bit bucket number or index.
             let result = check(unsafe {
                 bpf_map_lookup_batch(
                     self.fd.as_raw_fd(),
-                    (&raw mut bucket).cast(),
+                    cursor
+                        .as_mut()
+                        .map_or(ptr::null_mut(), ptr::from_mut)
+                        .cast(),
                     (&raw mut next).cast(),
                     keys.as_mut_ptr().cast(),
                     values.as_mut_ptr().cast(),
@@ -142,9 +165,13 @@ impl CountedMap {
                     ptr::null(),
                 )
             });
-            total += count as usize;
+            let read = values.chunks(self.sizes[1] as usize).take(count as usize);
+            total += match self.kind {
+                Kind::Hash | Kind::Lru => read.len(),
+                Kind::Expiring => read.filter(is_unexpired).count(),
+            };
             match result {
-                Ok(_) => bucket = next,
+                Ok(_) => cursor = Some(next),
                 // ENOENT comes with the last batch.
                 Err(e) if e.raw_os_error() == Some(libc::ENOENT) => return Ok(total),
                 Err(e) => return Err(e),

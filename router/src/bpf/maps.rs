@@ -115,6 +115,11 @@ impl<V: Pod> BpfArray<V> {
     pub(super) fn from_ebpf(ebpf: &mut Ebpf, name: &str) -> Result<Self, RouterError> {
         BpfMap::from_ebpf(ebpf, name).map(Self)
     }
+
+    /// Adds a [gauge](MapGauge::counted) of the values that have not expired.
+    pub(super) fn with_expiry_gauge(self, name: &str) -> Self {
+        Self(self.0.with_counted_gauge(name))
+    }
 }
 
 impl<V: Pod + PartialEq + Default> MapOps<u32, V> for BpfArray<V> {

@@ -178,7 +178,7 @@ impl NodePortTable {
     ) -> Result<Self, RouterError> {
         Ok(Self {
             flows: Arc::clone(flows),
-            holds: BpfArray::from_ebpf(ebpf, "nodeport_holds")?,
+            holds: BpfArray::from_ebpf(ebpf, "nodeport_holds")?.with_expiry_gauge("nodeport_holds"),
             lease: BpfArray::from_ebpf(ebpf, "nodeport_lease")?,
             pin: pin_path(pins),
         })
