@@ -1,6 +1,9 @@
 //! Tests of the ingress proxy's HTTP semantics (RFC 9110 and RFC 9112), byte by byte.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
 
 use super::{ingress, routes, server, site};
 use crate::common::edge::{gateway, route, service};
@@ -211,6 +214,20 @@ fn spelling_and_long_headers_survive_after_plain_messages() {
         response.expect("a response").1.matches("x-many").count(),
         200
     );
+}
+
+/// Some clients send an empty line after a request.
+#[test]
+fn a_stray_line_end_does_not_delay_the_drain() {
+    let site = start();
+    let connect = || TcpStream::connect("127.0.0.1:80");
+    let mut client = site.namespace.enter(connect).expect("a connection");
+    (client.set_read_timeout(Some(Duration::from_secs(20)))).expect("a timeout");
+    let request = format!("GET / HTTP/1.1\r\n{HOST}\r\n");
+    client.write_all(request.as_bytes()).expect("a request");
+    client.read_exact(&mut [0]).expect("a response");
+    site.ingress.signal("-TERM");
+    client.read_to_end(&mut Vec::new()).expect("a close");
 }
 
 /// The backend closes a pooled connection after it has read the request.

@@ -109,6 +109,7 @@ impl Exchange {
         if let Some(flag) = &session.expects_header {
             flag.store(false, Ordering::Relaxed);
         }
+        session.requests.set(session.requests.get() + 1);
         session.screen.begin_request(body.size_hint().exact());
         let activity = &session.client.activity;
         let upload = (!body.is_end_stream()).then(|| {

@@ -62,6 +62,8 @@ struct Session {
     expects_header: Option<Arc<AtomicBool>>,
     /// The state of an HTTP/1 connection's stream.
     screen: Arc<Screen>,
+    /// The number of requests that have begun.
+    requests: Cell<u64>,
     /// The relay that takes over the connection after a 101 response.
     tunnel: Cell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }

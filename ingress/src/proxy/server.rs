@@ -73,6 +73,7 @@ pub(crate) async fn serve(
         verified: RefCell::default(),
         expects_header,
         screen,
+        requests: Cell::new(0),
         tunnel: Cell::new(None),
     });
     let respond = |request| handle(Exchange::begin(Rc::clone(&session), request));
@@ -131,6 +132,7 @@ async fn run<C: Future>(
             _ = draining.wait_for(|it| *it) => {}
         }
     });
+    let earlier_requests = session.requests.get();
     let finished = poll_fn(|cx| match connection.as_mut().poll(cx) {
         Poll::Pending if session.screen.is_stopped() => Poll::Ready(true),
         polled => polled.map(|_| false),
@@ -142,6 +144,10 @@ async fn run<C: Future>(
             return is_stopped;
         }
         _ = &mut closing => close(connection.as_mut()),
+    }
+    // hyper would wait for the rest of a header, which it takes for the client's first one.
+    if earlier_requests > 0 && session.requests.get() == earlier_requests {
+        return false;
     }
     tokio::select! {
         biased;

@@ -138,22 +138,22 @@ fn plain_header(data: &[u8], messages: Messages) -> Option<usize> {
 fn is_plain_line(line: &[u8], messages: Messages) -> bool {
     let has_name =
         |name: &[u8]| (line.get(..name.len())).is_some_and(|it| it.eq_ignore_ascii_case(name));
-    // The limit for lines applies to trailers too.
-    let needs_options = match (line[0].to_ascii_lowercase(), messages) {
-        (b't', Messages::Requests) => has_name(b"transfer-encoding"),
-        (b'u', Messages::Requests) => has_name(b"upgrade:"),
-        (b't', _) => has_name(b"trailer:"),
+    let needs_options = match line[0].to_ascii_lowercase() {
+        // The limit for lines applies to trailers too.
+        b't' => has_name(b"transfer-encoding"),
+        b'u' => messages == Messages::Requests && has_name(b"upgrade:"),
         _ => false,
     };
     !needs_options && (messages == Messages::CaselessResponses || has_title_case(line))
 }
 
-/// Returns whether a line's name is spelled as hyper spells it, like `Content-Type`.
+/// Returns whether a line's name is spelled as hyper spells it, like `Content-Type`. The value
+/// must not be empty, or hyper would add a space.
 fn has_title_case(line: &[u8]) -> bool {
     let mut starts_word = true;
-    for &byte in line {
+    for (index, &byte) in line.iter().enumerate() {
         match byte {
-            b':' => return true,
+            b':' => return !line[index + 1..].trim_ascii_start().is_empty(),
             b'a'..=b'z' if starts_word => return false,
             b'A'..=b'Z' if !starts_word => return false,
             _ => starts_word = byte == b'-',
@@ -331,11 +331,12 @@ mod tests {
             (Requests, get, "Upgrade: websocket\r\n", false),
             (Requests, "CONNECT a:1 HTTP/1.1", "", false),
             (Requests, "", "", false),
-            (Responses, ok, "Transfer-Encoding: chunked\r\n", true),
+            (Requests, get, "X-Empty: \r\n", false),
+            (Responses, ok, "Content-Length: 4\r\n", true),
             (Responses, ok, "ETag: a\r\n", false),
             (Responses, "HTTP/1.1 103 Early Hints", "", false),
             (CaselessResponses, ok, "ETag: a\r\n", true),
-            (CaselessResponses, ok, "trailer: a\r\n", false),
+            (CaselessResponses, ok, "transfer-encoding: a\r\n", false),
             (CaselessResponses, ok, &lines(101), false),
         ] {
             let header = format!("{first}\r\n{rest}\r\n");

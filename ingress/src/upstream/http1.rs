@@ -49,7 +49,7 @@ enum Driver {
 }
 
 pub(super) struct Http1 {
-    pub(super) sender: SendRequest<RequestBody>,
+    sender: SendRequest<RequestBody>,
     driver: Driver,
     options: Options,
     /// The number of further requests that get the full options.
@@ -99,6 +99,15 @@ impl Http1 {
     pub(super) fn is_reusable(&mut self) -> bool {
         self.drive(&mut Context::from_waker(Waker::noop()));
         self.sender.is_ready() && self.screen.is_flushed()
+    }
+
+    /// Drives the connection until it can take a request. Returns `false` if it closes.
+    pub(super) fn poll_reusable(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        self.drive(cx);
+        match self.sender.poll_ready(cx) {
+            Poll::Ready(Ok(())) if !self.screen.is_flushed() && !self.is_closed() => Poll::Pending,
+            polled => polled.map(|it| it.is_ok()),
+        }
     }
 
     /// Sends a request, and waits for the response header.

@@ -106,12 +106,8 @@ impl ConnectionLease {
         let Connection::Http1(mut connection) = self.connection else {
             return;
         };
-        let finished = poll_fn(|cx| {
-            connection.drive(cx);
-            connection.sender.poll_ready(cx)
-        });
         let is_ready = tokio::select! {
-            ready = finished => ready.is_ok(),
+            ready = poll_fn(|cx| connection.poll_reusable(cx)) => ready,
             () = limit => false,
         };
         if is_ready {
