@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 sys.path += [str(Path(__file__).resolve().parents[1] / it) for it in ("scale", ".")]
@@ -29,7 +30,19 @@ ALLOCATOR = re.compile(r"(mi_w?)?(m|c|z|re)alloc(_aligned|_small)?|posix_memalig
 Case = Callable[[list[str], int], int]
 
 
-def proxy(system: str, is_http2: bool, callgrind: list[str], requests: int) -> int:
+def plain_requests(port: int, requests: int) -> str:
+    """Sends requests whose header names are in title case, unlike h2load's. Returns a summary like its own."""
+    connection, served = HTTPConnection("127.0.0.1", port, timeout=60), 0
+    for _ in range(requests):
+        connection.request("GET", "/", headers={"Host": ingress.HOST})
+        response = connection.getresponse()
+        response.read()
+        served += response.status == 200
+    connection.close()
+    return f" {served} 2xx"
+
+
+def proxy(system: str, client_kind: str, callgrind: list[str], requests: int) -> int:
     http, https = ingress.PORTS[system], ingress.SECURE[system]
     if system == "bare":
         addresses = (f"127.0.0.1:{http}", f"127.0.0.1:{https}", "127.0.0.2:9000")
@@ -38,9 +51,13 @@ def proxy(system: str, is_http2: bool, callgrind: list[str], requests: int) -> i
         config = soak.RUN / f"ingress-{http}"
         process = ingress.start(*callgrind, BINARIES / "viaduct-ingress", "run", "--config", config)
     ingress.wait(http)
+    is_http2 = client_kind == "h2"
     scheme, port, mode = ("https", https, "--max-concurrent-streams=10") if is_http2 else ("http", http, "--h1")
     client = f"h2load {mode} --requests={requests} --connect-to=127.0.0.1:{port} {scheme}://{ingress.HOST}/"
-    output = subprocess.run(client.split(), text=True, capture_output=True, timeout=300).stdout
+    if client_kind == "plain":
+        output = plain_requests(http, requests)
+    else:
+        output = subprocess.run(client.split(), text=True, capture_output=True, timeout=300).stdout
     process.terminate()
     process.wait()
     return requests if f" {requests} 2xx" in output else fail(output)
@@ -52,15 +69,16 @@ def tunnel(segments: int, callgrind: list[str], frames: int) -> int:
 
 
 CASES: dict[str, Case] = {
-    "ingress HTTP/1.1": partial(proxy, "viaduct", False),
-    "ingress HTTP/2 over TLS": partial(proxy, "viaduct", True),
+    "ingress HTTP/1.1": partial(proxy, "viaduct", "h1"),
+    "ingress HTTP/1.1, plain headers": partial(proxy, "viaduct", "plain"),
+    "ingress HTTP/2 over TLS": partial(proxy, "viaduct", "h2"),
     "encryption and decryption, single packets": partial(tunnel, 1),
     "encryption and decryption, GSO": partial(tunnel, 45),
 }
 # `./dev bench ingress --ceiling` builds it.
 if ingress.BARE.exists():
-    CASES["ingress ceiling HTTP/1.1"] = partial(proxy, "bare", False)
-    CASES["ingress ceiling HTTP/2 over TLS"] = partial(proxy, "bare", True)
+    CASES["ingress ceiling HTTP/1.1"] = partial(proxy, "bare", "h1")
+    CASES["ingress ceiling HTTP/2 over TLS"] = partial(proxy, "bare", "h2")
 
 
 def count(name: str, amount: int) -> collections.Counter[str]:

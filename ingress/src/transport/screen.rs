@@ -1,9 +1,9 @@
 //! Keeps the HTTP/1 headers that need costly options away from a hyper connection without them.
 //!
 //! hyper records the spelling of header names, or accepts over 100 lines, only for a whole
-//! connection. A *plain* header needs neither option, and its message costs a tenth less without
-//! them. A [`ScreenedStream`] passes plain headers, and stops before any other. Its owner then
-//! moves the stream to a hyper connection with the *full* options.
+//! connection. A *plain* header needs neither option. A [`ScreenedStream`] passes plain headers,
+//! and stops before any other. Its owner then moves the stream to a hyper connection with the *full*
+//! options.
 //!
 //! The screen selects only the options. hyper parses every header, and reports the length of a
 //! request's body, so the screen has no influence on framing.
@@ -27,27 +27,25 @@ const MAX_PLAIN_LINES: usize = 100;
 pub(crate) enum Messages {
     Requests,
     Responses,
-    /// Responses for an HTTP/2 client, which gets all names in lower case.
-    CaselessResponses,
 }
 
 /// What a stream does with the bytes that it receives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// Passes them.
-    Open,
+    Open = 0,
     /// Screens the header with which they start, once the last message is sent.
-    Header,
+    Header = 1,
     /// Holds them, because that header is not plain.
-    Stopped,
+    Stopped = 2,
     /// Passes the rest of a request's header.
-    Parsing,
+    Parsing = 3,
     /// Passes a request's body, and holds what follows until the response has ended.
-    Responding,
+    Responding = 4,
     /// Passes them, because they precede the end of the request.
-    Requesting,
+    Requesting = 5,
     /// Holds them until hyper has written a request, which is discarded.
-    Replaying,
+    Replaying = 6,
 }
 
 /// The state that a stream shares with its owner.
@@ -62,10 +60,15 @@ pub(crate) struct Screen {
 
 impl Screen {
     fn phase(&self) -> Phase {
-        use Phase::{Header, Open, Parsing, Replaying, Requesting, Responding, Stopped};
-        let all = [Header, Stopped, Parsing, Responding, Requesting, Replaying];
-        let found = all.into_iter().find(|it| *it as u64 == self.phase.get());
-        found.unwrap_or(Open)
+        match self.phase.get() {
+            1 => Phase::Header,
+            2 => Phase::Stopped,
+            3 => Phase::Parsing,
+            4 => Phase::Responding,
+            5 => Phase::Requesting,
+            6 => Phase::Replaying,
+            _ => Phase::Open,
+        }
     }
 
     fn enter(&self, phase: Phase) {
@@ -144,19 +147,18 @@ fn is_plain_line(line: &[u8], messages: Messages) -> bool {
         b'u' => messages == Messages::Requests && has_name(b"upgrade:"),
         _ => false,
     };
-    !needs_options && (messages == Messages::CaselessResponses || has_title_case(line))
+    !needs_options && has_title_case(line)
 }
 
 /// Returns whether a line's name is spelled as hyper spells it, like `Content-Type`. The value
 /// must not be empty, or hyper would add a space.
-fn has_title_case(line: &[u8]) -> bool {
-    let mut starts_word = true;
-    for (index, &byte) in line.iter().enumerate() {
-        match byte {
-            b':' => return !line[index + 1..].trim_ascii_start().is_empty(),
-            b'a'..=b'z' if starts_word => return false,
-            b'A'..=b'Z' if !starts_word => return false,
-            _ => starts_word = byte == b'-',
+fn has_title_case(mut line: &[u8]) -> bool {
+    while let [b'A'..=b'Z', rest @ ..] = line {
+        let end = rest.iter().position(|it| !it.is_ascii_lowercase());
+        match &rest[end.unwrap_or(rest.len())..] {
+            [b'-', next @ ..] => line = next,
+            [b':', value @ ..] => return !value.trim_ascii_start().is_empty(),
+            _ => break,
         }
     }
     false
@@ -240,6 +242,9 @@ impl AsyncRead for ScreenedStream {
     ) -> Poll<io::Result<()>> {
         let count;
         if self.held.is_empty() {
+            if self.screen.phase() == Phase::Open {
+                return Pin::new(&mut self.stream).poll_read(cx, buffer);
+            }
             let start = buffer.filled().len();
             ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
             let data = &buffer.filled()[start..];
@@ -313,7 +318,7 @@ impl AsyncWrite for ScreenedStream {
 
 #[cfg(test)]
 mod tests {
-    use super::Messages::{CaselessResponses, Requests, Responses};
+    use super::Messages::{Requests, Responses};
     use super::*;
 
     #[test]
@@ -321,7 +326,7 @@ mod tests {
         let (get, ok) = ("GET / HTTP/1.1", "HTTP/1.1 200 OK");
         let lines = |count| "A: 1\r\n".repeat(count);
         for (messages, first, rest, is_plain) in [
-            (Requests, get, "Host: a\r\nX-B3-Id_x: aB\r\n", true),
+            (Requests, get, "Host: a\r\nX-Id: aB\r\n", true),
             (Requests, get, "Upgrade-Insecure-Requests: 1\r\n", true),
             (Requests, get, &lines(100), true),
             (Requests, get, &lines(101), false),
@@ -335,9 +340,8 @@ mod tests {
             (Responses, ok, "Content-Length: 4\r\n", true),
             (Responses, ok, "ETag: a\r\n", false),
             (Responses, "HTTP/1.1 103 Early Hints", "", false),
-            (CaselessResponses, ok, "ETag: a\r\n", true),
-            (CaselessResponses, ok, "transfer-encoding: a\r\n", false),
-            (CaselessResponses, ok, &lines(101), false),
+            (Responses, ok, "Transfer-Encoding: chunked\r\n", false),
+            (Responses, ok, &lines(101), false),
         ] {
             let header = format!("{first}\r\n{rest}\r\n");
             let found = plain_header(format!("{header}body\r\n\r\n").as_bytes(), messages);

@@ -61,18 +61,18 @@ pub(super) struct Http1 {
 impl Http1 {
     /// Starts a connection. With `keeps_case`, responses keep the spelling of their header names.
     pub(super) async fn start(stream: Box<dyn Stream>, keeps_case: bool) -> hyper::Result<Self> {
-        let messages = if keeps_case {
-            Messages::Responses
-        } else {
-            Messages::CaselessResponses
-        };
         let screen = Arc::default();
-        let io = TokioIo::new(ScreenedStream::new(stream, messages, Arc::clone(&screen)));
-        let (sender, driver) = handshake(io, Options::Plain, keeps_case).await?;
+        let stream = ScreenedStream::new(stream, Messages::Responses, Arc::clone(&screen));
+        let options = if keeps_case {
+            Options::Plain
+        } else {
+            Options::Full
+        };
+        let (sender, driver) = handshake(TokioIo::new(stream), options, keeps_case).await?;
         Ok(Self {
             sender,
             driver,
-            options: Options::Plain,
+            options,
             full_requests: 0,
             keeps_case,
             screen,
@@ -111,61 +111,63 @@ impl Http1 {
     }
 
     /// Sends a request, and waits for the response header.
-    pub(super) async fn send(&mut self, mut request: Request<RequestBody>) -> Sent {
-        self.full_requests = self.full_requests.saturating_sub(1);
-        let options = if request.headers().contains_key(UPGRADE) {
-            Options::Upgradeable
-        } else if self.full_requests > 0 || !request.body().is_end_stream() {
-            // The stream cannot move during an upload.
-            Options::Full
-        } else {
-            Options::Plain
-        };
+    pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Sent {
+        let options = self.select_options(&request);
         if options != self.options {
             Box::pin(self.move_to(options)).await;
         }
         if self.options == Options::Plain {
             self.screen.expect_response();
         }
-        // Of the method, only this decides whether the response has a body.
         let is_head = request.method() == Method::HEAD;
-        loop {
-            if let Some(sent) = self.exchange(request).await {
-                return sent;
+        // Only `drive` completes this future, so it needs no waker. It must then be exempt from
+        // tokio's task budget, which relies on the waker.
+        let mut response = pin!(unconstrained(self.sender.try_send_request(request)));
+        let mut is_sent = false;
+        let sent = poll_fn(|cx| {
+            let mut noop = Context::from_waker(Waker::noop());
+            // Reading the body wakes the waker that the response arrived with. The task's own waker
+            // would cost it a useless poll, so it is registered only to wait.
+            if mem::replace(&mut is_sent, true) {
+                self.drive(&mut noop);
+                if let Poll::Ready(result) = response.as_mut().poll(&mut noop) {
+                    return Poll::Ready(Some(result));
+                }
             }
-            self.full_requests = FULL_REQUESTS;
-            Box::pin(self.move_to(Options::Full)).await;
-            self.screen.replay_response();
-            request = Request::new(RequestBody::Empty);
-            *request.method_mut() = if is_head { Method::HEAD } else { Method::GET };
+            self.drive(cx);
+            match response.as_mut().poll(&mut noop) {
+                Poll::Pending if self.screen.is_stopped() => Poll::Ready(None),
+                polled => polled.map(Some),
+            }
+        });
+        match sent.await {
+            Some(sent) => sent,
+            None => Box::pin(self.replay(is_head)).await,
         }
     }
 
-    /// Returns `None` if the screen has stopped the response.
-    fn exchange(&mut self, request: Request<RequestBody>) -> impl Future<Output = Option<Sent>> {
-        // Only `drive` completes this future, so it needs no waker. It must then be exempt from
-        // tokio's task budget, which relies on the waker.
-        let response = unconstrained(self.sender.try_send_request(request));
-        async move {
-            let (mut response, mut is_sent) = (pin!(response), false);
-            poll_fn(|cx| {
-                let mut noop = Context::from_waker(Waker::noop());
-                // Reading the body wakes the waker that the response arrived with. The task's own
-                // waker would cost it a useless poll, so it is registered only to wait.
-                if mem::replace(&mut is_sent, true) {
-                    self.drive(&mut noop);
-                    if let Poll::Ready(result) = response.as_mut().poll(&mut noop) {
-                        return Poll::Ready(Some(result));
-                    }
-                }
-                self.drive(cx);
-                match response.as_mut().poll(&mut noop) {
-                    Poll::Pending if self.screen.is_stopped() => Poll::Ready(None),
-                    polled => polled.map(Some),
-                }
-            })
-            .await
+    fn select_options(&mut self, request: &Request<RequestBody>) -> Options {
+        self.full_requests = self.full_requests.saturating_sub(1);
+        // The stream cannot move during an upload. Without the spelling, the full options cost less
+        // than the screen.
+        let is_plain = self.keeps_case && self.full_requests == 0 && request.body().is_end_stream();
+        if request.headers().keys().any(|it| it == UPGRADE) {
+            Options::Upgradeable
+        } else if is_plain {
+            Options::Plain
+        } else {
+            Options::Full
         }
+    }
+
+    /// Reads the response that the screen has stopped, with the full options.
+    async fn replay(&mut self, is_head: bool) -> Sent {
+        self.full_requests = FULL_REQUESTS;
+        self.move_to(Options::Full).await;
+        self.screen.replay_response();
+        let mut request = Request::new(RequestBody::Empty);
+        *request.method_mut() = if is_head { Method::HEAD } else { Method::GET };
+        self.send(request).await
     }
 
     /// Moves the stream to a new hyper connection, if it can move.
