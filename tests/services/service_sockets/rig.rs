@@ -46,6 +46,8 @@ pub(super) fn cookie(namespace: &Namespace) -> u64 {
 /// 10.1.0.N and `fd00:1::N`, and replies with the byte N.
 pub(super) fn pod(bed: &mut Testbed, name: &str) -> Namespace {
     let pod = bed.namespace(name);
+    // Some kernels have MPTCP off by default.
+    pod.run("sysctl -qw net.mptcp.enabled=1");
     for n in 1..=3 {
         pod.run(&format!("ip address add 10.1.0.{n}/32 dev lo"));
         pod.run(&format!("ip address add fd00:1::{n}/128 dev lo nodad"));
