@@ -25,10 +25,21 @@ struct nf_conntrack_tuple_hash {
 	} tuple;
 };
 
+struct ip_ct_tcp {
+	struct ip_ct_tcp_state {
+		__u32 td_maxend, td_maxack;
+		__u8 flags;
+	} seen[2];
+	__u8 state, last_index;
+};
+
 struct nf_conn {
 	struct nf_conntrack_tuple_hash tuplehash[2];
 	unsigned long status;
 	__u32 timeout; // in jiffies
+	union nf_conntrack_proto {
+		struct ip_ct_tcp tcp;
+	} proto;
 };
 #pragma clang attribute pop
 

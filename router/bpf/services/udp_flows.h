@@ -8,6 +8,7 @@
 #define VIADUCT_UDP_FLOWS_H
 
 #include "backends.h"
+#include "../base/tail_call.h"
 #include "../flow/revalidation.h"
 #include "../workers/heartbeat.h"
 
@@ -72,14 +73,8 @@ static __always_inline void open_requested_udp_flow(struct __sk_buff *skb)
 		return;
 	state = scratch->udp.state;
 	scratch->udp.state = UDP_IDLE;
-	if (state != UDP_REQUESTED)
-		return;
-	// This is bpf_tail_call(). Some kernels reject it beside function calls, even in dead code. So
-	// router/src/bpf/object.rs finds it by the number in r4, and removes it.
-	asm volatile("r1 = %0; r2 = %1; r3 = %2; r4 = 0x76647463; call 12"
-		     :
-		     : "r"(skb), "r"(&udp_programs), "i"(PROGRAM_OPEN_UDP)
-		     : "r0", "r1", "r2", "r3", "r4", "r5", "memory");
+	if (state == UDP_REQUESTED)
+		optional_tail_call(skb, &udp_programs, PROGRAM_OPEN_UDP);
 }
 
 #endif

@@ -10,6 +10,7 @@
 #include "../policy/interlock.h"
 #include "../base/marks.h"
 #include "../services/nat_offload.h"
+#include "../services/reset_timeout.h"
 #include "policer.h"
 #include "tc_tunnel.h"
 
@@ -117,21 +118,29 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 	bool is_request = (is_from_pod || skb->mark == dnat_mark) && skb->ingress_ifindex;
 	int ret = handle_egress(skb, counts_flows);
 
-	if (ret == TC_ACT_UNSPEC && exceeds_rate(skb, false))
+	if (ret != TC_ACT_UNSPEC)
+		return ret;
+	if (exceeds_rate(skb, false))
 		return TC_ACT_SHOT;
-	if (ret == TC_ACT_UNSPEC && enters_by_kernel(skb))
+	if (enters_by_kernel(skb))
 		count_passed(skb);
-	return ret == TC_ACT_UNSPEC && is_request ? encapsulate_for_kernel(skb, is_from_pod) : ret;
+	correct_reset_timeout(skb);
+	return is_request ? encapsulate_for_kernel(skb, is_from_pod) : TC_ACT_UNSPEC;
 }
 
 // Egress of the host-side veth of an isolated or audited pod that uses only the kernel fallback.
 SEC("classifier")
 int viaduct_tc_to_isolated(struct __sk_buff *skb)
 {
+	int ret;
+
 	// An audited pod has no ingress program that could reverse a port alias.
 	if (!is_interlocked(skb->ifindex) && !bypassed_policy(skb))
 		return TC_ACT_UNSPEC;
-	return handle_egress(skb, false);
+	ret = handle_egress(skb, false);
+	if (ret == TC_ACT_UNSPEC)
+		correct_reset_timeout(skb);
+	return ret;
 }
 
 // Egress of the underlay interface. It is part of the interlock, and a reply to an external client
@@ -149,6 +158,7 @@ int viaduct_tc_left(struct __sk_buff *skb)
 	begin_packet();
 	if (load_flow(skb))
 		nat_observe_egress(skb, false);
+	correct_reset_timeout(skb);
 	return TC_ACT_UNSPEC;
 }
 

@@ -2,11 +2,11 @@
 //! the maps of an object that aya has loaded.
 
 use std::cell::RefCell;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Ebpf;
 use aya::maps::Map;
-use libbpf_rs::{Object, ObjectBuilder, OpenObject, PrintLevel, set_print};
+use libbpf_rs::{MapCore, MapFlags, Object, ObjectBuilder, OpenObject, PrintLevel, set_print};
 
 /// The number of lines at the end of libbpf's log that an error message includes.
 const LOG_LINES: usize = 6;
@@ -72,4 +72,18 @@ impl SharedMaps {
             format!("{error:#} ({last})")
         })
     }
+}
+
+/// Writes `program` to a slot of the object's program array `map`.
+pub(super) fn set_program(
+    object: &Object,
+    map: &str,
+    slot: u32,
+    program: BorrowedFd<'_>,
+) -> Result<(), String> {
+    let slots = object.maps().find(|it| it.name() == map);
+    let fd = program.as_raw_fd().to_ne_bytes();
+    (slots.ok_or("the object is incomplete")?)
+        .update(&slot.to_ne_bytes(), &fd, MapFlags::ANY)
+        .map_err(|e| e.to_string())
 }

@@ -12,7 +12,7 @@ use viaduct_fib::{
 
 use super::{
     MAX_NEXT_HOPS, MAX_PORTS, failed, flow_resize, format_error_chain, kernel_at_least, nodeport,
-    object, small_maps, udp_flows,
+    object, reset_timeout, small_maps, udp_flows,
 };
 use crate::error::RouterError;
 use crate::upcall;
@@ -79,6 +79,7 @@ impl BpfLoadOptions {
         small_maps::configure(&mut loader);
         if let Some(pins) = pins {
             flow_resize::pin_maps(&mut loader, pins, is_resizing);
+            reset_timeout::pin_map(&mut loader, pins);
         }
         nodeport::configure_maps(&mut loader, pins.filter(|_| self.features.node_ports));
         let native_peers = if self.features.native_routing {

@@ -33,6 +33,7 @@ mod object;
 mod outcomes;
 mod policer;
 mod policy;
+mod reset_timeout;
 mod ruleset_epoch;
 mod small_maps;
 mod socket_lb;
@@ -147,6 +148,8 @@ pub struct BpfDatapath {
     /// The maps of the network policies.
     pub policies: PolicyMaps,
     udp_flows: UdpFlows,
+    /// `None` if the kernel is too old, and after the one attempt to load the program for resets.
+    reset_maps: Option<SharedMaps>,
     memif_maps: Option<Result<SharedMaps, String>>,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
@@ -247,6 +250,7 @@ impl BpfDatapath {
         };
         let heartbeat = Arc::new(map_heartbeat(data)?);
         let memif_maps = (load.features.memif).then(|| SharedMaps::new(&ebpf, &memif::SHARED_MAPS));
+        let reset_maps = reset_timeout::shared_maps(&ebpf)?;
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
         let flows = Arc::new(FlowTable::from_ebpf(
             &mut ebpf,
@@ -275,6 +279,7 @@ impl BpfDatapath {
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             udp_flows,
+            reset_maps,
             memif_maps,
             observed: Some((
                 FlowSweeper::from_ebpf(&mut ebpf, &flows)?,
@@ -317,6 +322,7 @@ impl BpfDatapath {
             "scratch_space",
             "candidates",
             "evicted_flows",
+            "reset_program",
             "trace_records",
         ] {
             drop(datapath.ebpf.take_map(own));

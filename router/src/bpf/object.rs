@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 const XDP_SECTION: &[u8] = b"xdp.frags\0";
-/// The instructions `r4 = 0x76647463` and `call bpf_tail_call` (`router/bpf/services/udp_flows.h`).
+/// The instructions `r4 = 0x76647463` and `call bpf_tail_call` (`router/bpf/base/tail_call.h`).
 const TAIL_CALL: &[u8] = b"\xb7\x04\0\0ctdv\x85\0\0\0\x0c\0\0\0";
 
 /// Returns the object, without the features that the kernel would reject.

@@ -1,18 +1,18 @@
 //! Loads and configures the program that opens UDP flows (`router/bpf/services/udp_flows.bpf.c`).
 
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::time::Duration;
 use std::{fs, mem};
 
 use aya::Ebpf;
-use libbpf_rs::{MapCore, MapFlags};
+use libbpf_rs::MapCore;
 use nix::time::ClockId;
 use viaduct_ir::{FastPathBackends, Frontend, Protocol};
 
 use super::backend_slots::BackendSlots;
 use super::flow_timeouts::conntrack_sysctl;
 use super::gauges::{LruGauges, MapGauge};
-use super::libbpf::SharedMaps;
+use super::libbpf::{SharedMaps, set_program};
 use super::maps::{MirroredArray, RepairMap};
 use super::{BpfDatapath, failed, has_btf, kernel_at_least};
 use crate::error::RouterError;
@@ -155,21 +155,12 @@ fn attach(maps: &SharedMaps, ebpf: &Ebpf) -> Result<LruGauges, String> {
             .filter(|map| OWN_MAPS.iter().any(|it| map.name() == *it))
             .try_for_each(|mut map| map.set_autocreate(true))
     })?;
-    let slots = object.maps().find(|it| it.name() == "udp_programs");
-    let (slots, program) = slots
-        .zip(object.progs().next())
-        .ok_or("the object is incomplete")?;
+    let program = object.progs().next().ok_or("the object is incomplete")?;
     let caller = ebpf.program("viaduct_tc_pod").and_then(|it| it.fd().ok());
     let caller = caller.ok_or("the pods' program is not loaded")?;
     // The slots of `enum udp_program`. The program comes last, because it needs its caller.
-    for (slot, fd) in [(1_u32, caller.as_fd()), (0, program.as_fd())] {
-        let written = slots.update(
-            &slot.to_ne_bytes(),
-            &fd.as_raw_fd().to_ne_bytes(),
-            MapFlags::ANY,
-        );
-        written.map_err(|e| e.to_string())?;
-    }
+    set_program(&object, "udp_programs", 1, caller.as_fd())?;
+    set_program(&object, "udp_programs", 0, program.as_fd())?;
     let gauge =
         |name: &str| MapGauge::counted(name, object.maps().find(|it| it.name() == name)?.as_fd());
     Ok(OWN_MAPS.into_iter().filter_map(gauge).collect())

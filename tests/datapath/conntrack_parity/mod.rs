@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::exchange::Outcome;
 use self::relay::Relay;
-use self::script::{CLIENT, FIRST_PORT, Route, SERVER, Script, Step};
+use self::script::{CLIENT, FIRST_PORT, Flags, Route, SERVER, Script, Step};
 use crate::common::Transport::{Tcp, Udp};
 use crate::common::{
     AgentSetup, LONG_HEARTBEAT, Node, Pod, SHORT_TIMERS, TestAgent, TestAttachMode, Testbed,
@@ -309,4 +309,51 @@ fn idle_flows_expire_by_the_hosts_conntrack_timeouts() {
                 .all(|it| it.err().map(|it| it.0) == failing_step)
         });
     }
+}
+
+/// Returns the timeout of a DNATed connection's conntrack entry on `node`, if it is established.
+fn established_timeout(node: &Node, port: u16) -> Option<u32> {
+    let table = node.namespace.run("cat /proc/net/nf_conntrack");
+    let words = ["ESTABLISHED", "dst=10.96.", &format!("dport={port} ")];
+    let entry = (table.lines()).find(|line| words.iter().all(|it| line.contains(it)))?;
+    entry.split_whitespace().nth(4)?.parse().ok()
+}
+
+/// Conntrack knows the window of the first connection, but not that of the offloaded one.
+#[test]
+fn an_rst_shortens_the_timeout_only_if_it_may_be_genuine() {
+    use Step::{Chat, Connect, Idle, Send, Stray};
+    let traffic = [vec![Send(CLIENT, 1), Send(SERVER, 1)], vec![Chat; 3]];
+    let scripts = traffic.into_iter().zip(FIRST_PORT..).map(|(steps, port)| {
+        let reset = vec![Idle(2), Stray(CLIENT, Flags::Rst, 1 << 29), Idle(4)];
+        Script {
+            transport: Tcp,
+            has_policy: port == FIRST_PORT,
+            is_ipv6: false,
+            ports: [port - 30_000, port],
+            steps: [vec![Connect(Route::Dnat)], steps, reset].concat(),
+        }
+    });
+    let scripts: Vec<_> = scripts.collect();
+    let setup = AgentSetup {
+        hooks: Some(TestAttachMode::FastPath),
+        ..AgentSetup::default()
+    };
+    let rig = Rig::start(&setup, 0, &scripts);
+    let network = rig.networks()[1];
+    let last_timeout = |script: &Script| {
+        thread::scope(|scope| {
+            let exchange = scope.spawn(|| exchange::run(network, script, STEP_TIMEOUT));
+            let mut last = None;
+            while !exchange.is_finished() {
+                last = established_timeout(&network.nodes[CLIENT], script.ports[SERVER]).or(last);
+                thread::sleep(Duration::from_millis(200));
+            }
+            exchange.join().unwrap().expect("the exchange");
+            last.expect("a conntrack entry")
+        })
+    };
+    let [stray, uncertain] = [&scripts[0], &scripts[1]].map(last_timeout);
+    assert!(stray > 80_000, "{stray}");
+    assert!((200..=300).contains(&uncertain), "{uncertain}");
 }

@@ -260,7 +260,11 @@ impl DataPlane for RouterDataPlane {
     }
 
     fn set_ruleset_epoch(&mut self, epoch: u32) {
-        self.router.lock().programs.set_ruleset_epoch(epoch);
+        let programs = &mut self.router.lock().programs;
+        programs.set_ruleset_epoch(epoch);
+        if let Err(error) = programs.correct_reset_timeouts() {
+            tracing::warn!("{error}");
+        }
     }
 
     fn set_quota_sees_flows(&mut self, is_needed: bool) {
