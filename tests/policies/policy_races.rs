@@ -217,6 +217,29 @@ fn denied_stream_never_arrives() {
     wait_for("the stream to arrive", || receivers.reached() == 1);
 }
 
+/// Each start rewrites the table, and many kernels fill its interval sets after its rules apply.
+#[test]
+fn excepted_ranges_stay_denied_while_the_table_is_rewritten() {
+    let mut shop = Topology::shop(TestAttachMode::FastPath, "");
+    let [web, db, _] = &shop.pods;
+    let block = format!("cidr: 10.0.0.0/8, except: [{}/32, 10.9.0.0/16]", web.v4());
+    let policy = format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
+         spec: {{podSelector: {{matchLabels: {{app: db}}}}, ingress: [{{from: [{{ipBlock: {{{block}}}}}]}}]}}\n"
+    );
+    shop.bed.manifest("policy.yaml", &policy);
+    wait_for("the policy", || web.namespace.ping(&db.v4(), 1, 56) == 0);
+    let receivers = Receivers::new([&db.namespace]);
+    let _sender = Sender::flood(&web.namespace, &[db.v4()]);
+    for _ in 0..2 {
+        shop.agents[0].stop();
+        shop.agents[0].start();
+        assert_eq!(receivers.reached(), 0, "a denied packet arrived");
+    }
+    shop.bed.remove_manifest("policy.yaml");
+    wait_for("the stream to arrive", || receivers.reached() == 1);
+}
+
 /// ICMP errors caused by allowed egress packets reach a pod that denies all ingress.
 #[test]
 fn icmp_errors_for_allowed_packets_arrive() {

@@ -206,9 +206,10 @@ fn every_drop_rule_has_a_counter_and_a_reason() {
         if has("drop") || has("reject") {
             assert!(has("counter"), "no counter: {line}");
             let reason = RuleDrop::from_label(comment.trim_matches('"'));
+            // A policy chain's counters are denials, except this one.
             assert_ne!(
                 reason.is_some(),
-                is_policy_chain,
+                is_policy_chain && reason != Some(RuleDrop::RulesLoading),
                 "needs one reason: {line}"
             );
             unused.retain(|it| Some(*it) != reason);

@@ -99,19 +99,21 @@ fn additions<'a>(installed: &Table, desired: &'a Table) -> Transaction<'a> {
     // The kernel searches sets in the order of their creation, and most rules use sets of lists.
     let mut sets: Vec<_> = desired.sets.iter().collect();
     sets.sort_by_key(|(_, set)| set.lists.is_empty());
+    let mut canaries = Vec::new();
     for (name, set) in sets {
         if !installed.sets.contains_key(name) {
             changes.push(Change::AddSet(name, set));
-            if !set.elements.is_empty() {
-                changes.push(Change::AddElements(
-                    name,
-                    set,
-                    set.elements.iter().collect(),
-                ));
+            let elements = Change::AddElements(name, set, set.elements.iter().collect());
+            if set.is_canary() {
+                canaries.push(elements);
+            } else if !set.elements.is_empty() {
+                changes.push(elements);
             }
         }
     }
     changes.extend(chains.map(|(name, chain)| Change::AddRules(name, chain)));
+    // The rules bring anonymous interval sets, which a canary has to follow too.
+    changes.extend(canaries);
     changes
 }
 

@@ -1,5 +1,6 @@
 //! The contents of an nftables table as plain values. Nothing here does I/O.
 
+mod canary;
 mod counted_set;
 pub(crate) mod diff;
 mod field;

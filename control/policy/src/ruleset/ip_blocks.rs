@@ -10,7 +10,7 @@ use std::mem;
 use ipnet::IpNet;
 use viaduct_ir::{PolicyPortRange, Protocol};
 use viaduct_nftables::Field::{Dport, Saddr};
-use viaduct_nftables::{Element, Elements, Family, Field, Key, Set, Table, Value};
+use viaduct_nftables::{Element, Elements, Family, Field, Key, Rule, Set, Table, Value};
 
 use super::names::NameAllocator;
 use crate::address_ranges::AddressRanges;
@@ -21,6 +21,7 @@ const MAX_INLINE_BLOCKS: usize = 4;
 /// The maximum number of elements in the sets that several rules share. With overlapping port
 /// ranges, the number of elements can grow quadratically.
 const MAX_ELEMENTS: usize = 20_000;
+const SET_PREFIX: &str = "policy_blocks_";
 
 /// An `ipBlock` match: the CIDR, its exceptions, and the ports (`None` for all).
 pub(super) type IpBlockMatch<'a> = (IpNet, &'a [IpNet], Option<&'a [PolicyPortRange]>);
@@ -118,6 +119,12 @@ impl BlockSets {
         self.request(interval_set(&[Dport], ranges.map(Element::new).collect()))
     }
 
+    /// Returns the name of the [canary](Set::canary), if one of `rules` uses an interval set.
+    pub(super) fn canary_for(&mut self, rules: &[Rule]) -> Option<String> {
+        let is_needed = |rule: &Rule| rule.needs_intervals(|set| set.starts_with(SET_PREFIX));
+        (rules.iter().any(is_needed)).then(|| self.request(Set::canary()))
+    }
+
     /// Returns the name of `set`, and creates the set if no equal one exists.
     fn request(&mut self, set: Set) -> String {
         let number = self.sets.number(set);
@@ -143,7 +150,7 @@ impl BlockSets {
 }
 
 fn set_name(number: u64) -> String {
-    format!("policy_blocks_{number}")
+    format!("{SET_PREFIX}{number}")
 }
 
 fn interval_set(key: &[Field], elements: Elements) -> Set {

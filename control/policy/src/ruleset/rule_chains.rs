@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use viaduct_ir::{
-    DirectionRules, ExcludedPeers, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleMatch,
+    DirectionRules, ExcludedPeers, PolicyAction, PolicyPeers, PolicyPortRange, Protocol, RuleDrop,
+    RuleMatch,
 };
 use viaduct_nftables::Field::{IcmpType, Icmpv6Type, L4Proto};
 use viaduct_nftables::{Chain, Family, Field, Rule, Value};
@@ -171,6 +172,17 @@ impl<'a> Renderer<'a> {
             for matched in matches {
                 rendered.extend(verdicts.iter().map(|it| matched.clone().then(it)));
             }
+        }
+        // An audit protects nothing, and must not drop.
+        if self.variant != ChainVariant::Audited
+            && let Some(canary) = self.sets.blocks.canary_for(&rendered)
+        {
+            let too_early = Rule::new().before_canary(canary);
+            let guard = match &self.verdicts {
+                Some([_, deny]) => too_early.then(deny),
+                None => too_early.drop(RuleDrop::RulesLoading),
+            };
+            rendered.insert(0, guard);
         }
         rendered
     }

@@ -95,7 +95,9 @@ fn sum_by_reason(rules: &[InstalledRule]) -> BTreeMap<RuleDrop, BTreeMap<String,
 fn attribute_counters(rules: &[InstalledRule], mut chains: PodsByChain) -> Vec<DenyCounter> {
     let mut counts = BTreeMap::<&str, BTreeMap<Option<&str>, u64>>::new();
     let mut gotos = BTreeSet::<(&str, &str)>::new();
-    for rule in rules {
+    let is_denial =
+        |it: &&InstalledRule| it.comment.as_deref() != Some(RuleDrop::RulesLoading.label());
+    for rule in rules.iter().filter(is_denial) {
         if let Some(packets) = rule.packets {
             // A comment without a space names only the direction, not a rule.
             let policy_rule = rule.comment.as_deref().filter(|it| it.contains(' '));

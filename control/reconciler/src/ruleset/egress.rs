@@ -43,6 +43,7 @@ const REQUEST: &str = "egress_request";
 const CHECK: &str = "egress_check";
 const RELAYED: &str = "egress_relayed";
 const STALE: &str = "egress_mismatch";
+const CANARY: &str = "egress_canary";
 
 /// The stems of the sets that exist for each family.
 const PODS: &str = "egress_pods";
@@ -130,6 +131,7 @@ fn add_sets(table: &mut Table, plan: &EgressPlan) {
         table.add_set(name(ADDRESSES, family), Set::map([Mark], [source]));
         table.add_set(name(SOURCES, family), Set::new([Mark, source]));
     }
+    table.add_set(CANARY, Set::canary());
     table.add_set(STALE_SET, Set::new([Mark]).dynamic(16));
     for (stem, addresses) in [(API_SERVERS, &plan.api_servers), (HELD, &plan.held)] {
         for &address in addresses {
@@ -198,7 +200,9 @@ fn add_exits(table: &mut Table, exits: &Exits, family: Family) -> String {
     let map = Set::map([Daddr(family)], [Mark]).with_intervals();
     table.add_set(&*name, map.with_elements(ranges.collect()));
     let mark = Rule::new().set(Mark, Expr::map(Daddr(family), &*name));
-    table.add_chain(&*name, Chain::new([Rule::new().jump(EXEMPT), mark]));
+    let too_early = (Rule::new().before_canary(CANARY)).drop(RuleDrop::RulesLoading);
+    let rules = [Rule::new().jump(EXEMPT), too_early, mark];
+    table.add_chain(&*name, Chain::new(rules));
     name
 }
 
