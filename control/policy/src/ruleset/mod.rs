@@ -341,7 +341,8 @@ mod tests {
         assert!(rules.update(&policies(&[1, 2]), &[]));
         let both = rules.ruleset().table;
         assert!(both.has("policy_blocks_1", "192.0.1.0"));
-        assert!(both.has("policy_blocks_2", "192.0.2.0"));
+        // The second set is the canary.
+        assert!(both.has("policy_blocks_3", "192.0.2.0"));
         assert!(rules.update(&policies(&[1]), &[]));
         let script = rules.ruleset().table.script_from(&before);
         let script = script.expect("no other table");
