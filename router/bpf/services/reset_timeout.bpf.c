@@ -41,13 +41,15 @@ static __always_inline void correct_timeout(struct nf_conn *entry, bool is_reply
 					    __u32 established)
 {
 	const struct ip_ct_tcp *tcp = &entry->proto.tcp;
+	// CO-RE relocates only literal indexes.
+	const struct ip_ct_tcp_state *client = &tcp->seen[0], *server = &tcp->seen[1];
 	__u32 limit = UNCERTAIN_TIMEOUT;
 
 	if (tcp->state != TCP_CONNTRACK_ESTABLISHED || tcp->last_index != TCP_RST_SET)
 		return;
 	// Without NAT, conntrack may have missed any number of packets.
 	if ((entry->status & IPS_NAT_MASK) &&
-	    is_stray(&tcp->seen[is_reply], &tcp->seen[!is_reply], sequence))
+	    is_stray(is_reply ? server : client, is_reply ? client : server, sequence))
 		limit = MAX_TIMEOUT;
 	bpf_ct_change_timeout(entry, (established < limit ? established : limit) * 1000);
 }

@@ -325,7 +325,7 @@ fn an_rst_shortens_the_timeout_only_if_it_may_be_genuine() {
     use Step::{Chat, Connect, Idle, Send, Stray};
     let traffic = [vec![Send(CLIENT, 1), Send(SERVER, 1)], vec![Chat; 3]];
     let scripts = traffic.into_iter().zip(FIRST_PORT..).map(|(steps, port)| {
-        let reset = vec![Idle(2), Stray(CLIENT, Flags::Rst, 1 << 29), Idle(4)];
+        let reset = vec![Idle(2), Stray(CLIENT, Flags::Rst, 1 << 29), Idle(2)];
         Script {
             transport: Tcp,
             has_policy: port == FIRST_PORT,
