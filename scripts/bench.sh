@@ -6,13 +6,14 @@ bench_binaries() {
     [ -n "${VIADUCT_BINARIES:-}" ] || cargo build --locked --workspace --bins --examples --release
 }
 
-# Runs cargo's benchmarks or tests of a package on a release build, or in a smoke run on the tests' build.
-cargo_bench() { # bench|test PACKAGE ARGUMENT...
+# Runs cargo's benchmarks or tests on a release build, or in a smoke run on the tests' build.
+# Selecting a package would change the dependencies' features, and compile them again.
+cargo_bench() { # bench|test ARGUMENT...
     case $1${VIADUCT_BENCH_SMOKE:+-smoke} in
-    bench) VIADUCT_TEST_FULL=1 cargo bench --locked --profile release -p "$2" "${@:3}" ;;
-    test) VIADUCT_TEST_FULL=1 cargo_test --profile release -p "$2" "${@:3}" ;;
-    bench-smoke) cargo test --locked --workspace "${@:3}" ;;
-    test-smoke) cargo_test --workspace "${@:3}" ;;
+    bench) VIADUCT_TEST_FULL=1 cargo bench --locked --profile release --workspace "${@:2}" ;;
+    test) VIADUCT_TEST_FULL=1 cargo_test --profile release --workspace "${@:2}" ;;
+    bench-smoke) cargo test --locked --workspace "${@:2}" ;;
+    test-smoke) cargo_test --workspace "${@:2}" ;;
     esac
 }
 
@@ -23,7 +24,7 @@ script_bench() { # SCRIPT ARGUMENT...
 
 # Runs the ignored tests of an end-to-end module, which are measurements.
 measure() { # MODULE
-    cargo_bench test viaduct --test e2e -- --ignored --nocapture --test-threads=1 "$1::"
+    cargo_bench test --test e2e -- --ignored --nocapture --test-threads=1 "$1::"
 }
 
 # Compares the datapath with that of a release, on this kernel or on an emulated Debian one.
@@ -89,12 +90,12 @@ run_bench() {
     egress) script_bench benches/datapath/egress_ips.py "${@:2}" ;;
     released) bench_released "${@:2}" ;;
     compare) compare "${@:2}" ;;
-    pipeline) cargo_bench bench viaduct-benches --bench pipeline --bench handoff ;;
-    ebpf | hooks) cargo_bench bench viaduct-benches --bench hooks ;;
-    publication) cargo_bench bench viaduct-benches --bench "$1" ;;
+    pipeline) cargo_bench bench --bench pipeline --bench handoff ;;
+    ebpf | hooks) cargo_bench bench --bench hooks ;;
+    publication) cargo_bench bench --bench "$1" ;;
     counts) counts "${@:2}" ;;
     failover) measure failover ;;
-    update) cargo_bench bench viaduct-reconciler --bench update ;;
+    update) cargo_bench bench --bench update ;;
     burst) measure burst ;;
     cluster)
         setup "${cluster_packages[@]}"
@@ -116,7 +117,7 @@ run_bench() {
     cni) measure cni_latency ;;
     cold) measure cold ;;
     gossip)
-        cargo_bench test viaduct-gossip --test gossip -- --ignored --nocapture --test-threads=1
+        cargo_bench test --test gossip -- --ignored --nocapture --test-threads=1
         benches/plot.py target/bench/gossip.json "Convergence time and idle traffic, with 1% packet loss" \
             target/bench/gossip.svg nodes "half, ms" "p99, ms" "all, ms" "idle bytes/s per node"
         echo "wrote target/bench/gossip.svg"
