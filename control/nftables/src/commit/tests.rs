@@ -63,8 +63,13 @@ fn address(last: u8) -> IpAddr {
 fn table(numbers: &[u8], ranges: &[&str]) -> Table {
     let mut table = Table::new("node a".to_owned());
     let dispatch = Rule::new().verdict_map(Daddr(V4), "pods");
-    let listed = Rule::new().is_none_of(Daddr(V4), ranges.iter().map(|it| prefix(it)));
-    let rules = [dispatch, listed.counter()];
+    let short = || ranges.iter().map(|it| prefix(it));
+    let padding = (0..=Rule::MAX_COMPARED_RANGES).map(|it| prefix(&format!("198.18.{it}.0/25")));
+    let rules = [
+        dispatch,
+        Rule::new().is_any_of(Daddr(V4), short()).counter(),
+        (Rule::new().is_none_of(Daddr(V4), short().chain(padding))).counter(),
+    ];
     table.add_chain("input", Chain::filter(Hook::Input, 0, rules));
     table.add_set("pods", Set::verdict_map([Daddr(V4)]));
     table.add_set("ranges", Set::new([Daddr(V4)]).with_intervals());

@@ -7,6 +7,7 @@ use viaduct_ir::RuleDrop;
 
 use super::Name;
 use super::field::{Expr, Family, Field};
+use super::ranges::comparable;
 use super::value::Value;
 
 /// The longest rule comment that `nft` can read back, in bytes.
@@ -177,6 +178,9 @@ impl Rule {
 
     /// Avoids an anonymous set where possible: the kernel's time to create sets is quadratic.
     fn in_list(mut self, field: Field, values: Vec<Value>, negated: bool) -> Self {
+        if let Some(ranges) = comparable(&values) {
+            return self.compare_ranges(field, &ranges, negated);
+        }
         match (&values[..], negated) {
             ([], false) => {
                 self.never_matches = true;

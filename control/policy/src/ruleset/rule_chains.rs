@@ -460,7 +460,7 @@ mod tests {
         let mut renderer = Renderer::new(ChainVariant::Request, PeerRole::Server, &mut sets);
         assert_eq!(
             text(&renderer.port_matches(&ports[..4], false)),
-            ["meta l4proto tcp th dport { 1, 80-91 }"]
+            ["meta l4proto tcp th dport 1-91 th dport != 2-79"]
         );
         assert_eq!(
             text(&renderer.port_matches(&ports, false)),

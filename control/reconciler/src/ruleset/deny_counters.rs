@@ -155,6 +155,8 @@ mod tests {
             rule("policy_2", Some(4), Verdict::Drop),
             commented(6, "ingress rule 1 of admin"),
             commented(1, "ingress"),
+            // Not a denial.
+            commented(9, RuleDrop::RulesLoading.label()),
             rule("policy_2", None, Verdict::Goto("policy_1".into())),
             rule("policy_3", Some(0), Verdict::Drop),
             rule("audit_1", Some(5), Verdict::Return),

@@ -59,6 +59,12 @@ pub(super) fn fill(
 fn redirect(table: &mut Table, plan: &DnsProxyPlan, lacks_zones: bool) {
     let mut ports: BTreeSet<_> = plan.frontends.keys().map(|it| (it.port, it.port)).collect();
     ports.extend(plan.clients.iter().flat_map(|it| &it.ports));
+    // These ports are only a cheap test before the pods' own rules. A longer list would need an
+    // interval set, and queries would pass unfiltered while the kernel loads that.
+    if ports.len() > Rule::MAX_COMPARED_RANGES {
+        let span = ports.into_iter().reduce(|a, b| (a.0, a.1.max(b.1)));
+        ports = span.into_iter().collect();
+    }
     let select = Rule::new().jump(SELECT_QUERIES);
     let (mut zone, mut dnat, mut targets) = (Vec::new(), Vec::new(), vec![select.clone()]);
     for &proxy in &plan.listen {

@@ -215,7 +215,7 @@ mod tests {
             "ip saddr 10.42.0.0/16 ip daddr 10.42.0.0/16 goto between_pods",
             "snat ip to 10.42.1.0",
             "snat ip6 to fd00:42:1::",
-            "ip saddr 10.42.1.0/24 ip daddr != { 10.42.0.0/16, 172.16.0.0/12 } oifname != \"viaduct.1\" masquerade",
+            "ip saddr 10.42.1.0/24 ip daddr != 10.42.0.0/16 ip daddr != 172.16.0.0/12 oifname != \"viaduct.1\" masquerade",
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }

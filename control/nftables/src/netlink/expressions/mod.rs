@@ -9,7 +9,7 @@ use super::message::{Encoder, LIST_ITEM};
 use super::sets::anonymous_name;
 use crate::model::{
     DataType, Direction, EXPECTATION, Element, Expr, Family, Field, Key, Operator, Rule, Set,
-    SourcePort, Statement, Value, big_endian,
+    SourcePort, Statement, Value, merge,
 };
 
 /// `NFT_REG_VERDICT`.
@@ -431,14 +431,7 @@ fn list_set(field: Field, values: &[Value]) -> Option<Set> {
     let mut set = Set::new([field]);
     if values.iter().any(Value::is_range) {
         set = set.with_intervals();
-        values.sort_unstable_by_key(|it| big_endian(it.first()));
-        values.dedup_by(|next, range| {
-            let touches = big_endian(next.first()).saturating_sub(1) <= big_endian(range.last());
-            if touches && next.last() > range.last() {
-                *range = Value::range(*range, *next);
-            }
-            touches
-        });
+        values = merge(values);
     }
     Some(set.with_elements(values.into_iter().map(Element::new).collect()))
 }
