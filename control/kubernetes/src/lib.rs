@@ -44,6 +44,6 @@ pub use status::desired::{
     DesiredStatus, EventProblem, EventReason, GatewayUpdates, GatewayWriteTarget, LbStatusUpdates,
 };
 pub use watch::{
-    ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope, WebScope,
-    read_cluster_cache, watch, watch_api_servers,
+    ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope,
+    WebScope, read_cluster_cache, watch, watch_api_servers,
 };

@@ -1,7 +1,7 @@
-//! The node agent: applies a node's desired pods and routes to the datapath and the kernel.
+//! The reconciler: applies a node's desired pods and routes to the datapath and the kernel.
 //! [`sources`] merges configuration, commands, gossip and Kubernetes into the desired state.
 //! [`Agent`] starts from [`AgentOptions`], takes updates through an [`AgentHandle`] and watches
-//! netlink events. Its pure reconciler resolves next hops and programs the forwarding table
+//! netlink events. Its pure core resolves next hops and programs the forwarding table
 //! ([`viaduct_fib::FibPublisher`]) and the [`DataPlane`]. The kernel fallback (`fallback/`)
 //! programs routes and VXLAN devices from the same state. Its sync pass also calls `firewall.rs`,
 //! which installs the `ruleset/` and scans the `host_firewall/`, and sets the `sysctls/`. Start

@@ -61,12 +61,21 @@ struct SessionState {
     counters: Arc<ApiCounters>,
 }
 
+/// The API servers that a watch connects to, and the counters of its requests.
+#[derive(Debug)]
+pub struct ApiAccess {
+    /// The servers' addresses and credentials.
+    pub servers: ApiServerConfig,
+    /// The counters of the API requests.
+    pub counters: Arc<ApiCounters>,
+}
+
 /// Lists and watches the cluster's objects until `state` has no receiver. This is the async form of
-/// [`watch`](crate::watch()). The API requests are counted in `counters`, and the objects are
-/// cached in `file`. Initially, `state` can hold objects that were loaded from that cache file.
+/// [`watch`](crate::watch()). The objects are cached in `file`. Initially, `state` can hold objects
+/// that were loaded from that cache file.
 pub async fn watch_api_servers(
-    servers: ApiServerConfig,
-    (node, counters): (String, Arc<ApiCounters>),
+    ApiAccess { servers, counters }: ApiAccess,
+    node: String,
     scope: WatchScope,
     file: Option<PathBuf>,
     desired: watch::Receiver<DesiredStatus>,

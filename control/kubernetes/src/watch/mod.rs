@@ -21,7 +21,7 @@ use viaduct_model::cilium::CiliumObjects;
 use viaduct_model::egress::EgressObjects;
 use viaduct_model::{Admission, intern};
 
-pub use self::api_server::watch_api_servers;
+pub use self::api_server::{ApiAccess, watch_api_servers};
 pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
 pub(crate) use self::reflector::Watchable;
 pub use self::scope::{PolicyUse, WatchScope, WebScope};
@@ -159,14 +159,13 @@ pub fn watch(
                 .enable_all()
                 .build();
             let runtime = runtime.map_err(WatchError::Thread)?;
+            let access = ApiAccess {
+                servers,
+                counters: contact,
+            };
             thread.spawn(move || {
                 runtime.block_on(watch_api_servers(
-                    servers,
-                    (node, contact),
-                    scope,
-                    saved,
-                    desired,
-                    sender,
+                    access, node, scope, saved, desired, sender,
                 ));
             })
         }

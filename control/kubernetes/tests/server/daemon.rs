@@ -7,7 +7,8 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 use viaduct_kubernetes::{
-    ApiCounters, ClusterState, DesiredStatus, WatchScope, read_cluster_cache, watch_api_servers,
+    ApiAccess, ApiCounters, ClusterState, DesiredStatus, WatchScope, read_cluster_cache,
+    watch_api_servers,
 };
 
 use super::FakeApiServer;
@@ -78,9 +79,10 @@ impl WatchingAgent {
         let (sender, state) = watch::channel(cached);
         let file = directory.path().join("saved");
         let contact = Arc::<ApiCounters>::default();
+        let counters = Arc::clone(&contact);
         spawn_local(watch_api_servers(
-            servers,
-            (NODE.to_owned(), Arc::clone(&contact)),
+            ApiAccess { servers, counters },
+            NODE.to_owned(),
             scope,
             Some(file),
             own_receiver,
