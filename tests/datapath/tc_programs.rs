@@ -6,7 +6,7 @@ use viaduct_api::ports::Hook;
 
 use crate::common::{
     self, AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, PYTHON, Pod, TestAgent, TestAttachMode,
-    Testbed, kernel_version, script, vtep_mac, wait_for,
+    Testbed, kernel_version, needs, script, vtep_mac, wait_for,
 };
 
 fn fast_path_setup() -> AgentSetup<'static> {
@@ -57,7 +57,6 @@ fn ping_output(namespace: &Namespace, options: &[&str], to: &str) -> String {
 fn fast_path_bypasses_workers_and_keeps_pod_offloads() {
     let pair = NodePair::new(&fast_path_setup());
     offloaded_packets_bypass_workers(&pair);
-    gro_packets_bypass_the_vxlan_device(&pair);
     a_pod_keeps_its_offloads(&pair);
 }
 
@@ -104,10 +103,14 @@ fn offloaded_packets_bypass_workers(pair: &NodePair) {
 }
 
 /// Since Linux 7.3, the underlay's tc program decapsulates GRO packets itself.
-fn gro_packets_bypass_the_vxlan_device(pair: &NodePair) {
-    if kernel_version() < [7, 3] {
-        return;
-    }
+#[test]
+fn gro_packets_bypass_the_vxlan_device() {
+    needs::that(
+        kernel_version() >= [7, 3],
+        "Linux 7.3 to decapsulate GRO packets",
+    );
+    let pair = NodePair::new(&fast_path_setup());
+    offloaded_packets_bypass_workers(&pair);
     let [web, far] = &pair.pods;
     let host = &pair.nodes[1].namespace;
     let received = || {

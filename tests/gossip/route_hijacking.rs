@@ -19,7 +19,7 @@ use viaduct_gossip::{
 
 use crate::common::{
     AgentSetup, CLUSTER, CertSubject, Namespace, Node, PayloadListener, Pod, Process, TestAgent,
-    TestCa, Testbed, vtep_mac, wait_for, write_key,
+    TestCa, Testbed, needs, vtep_mac, wait_for, write_key,
 };
 
 const LIAR_ENV: &str = "VIADUCT_TEST_LIE";
@@ -86,9 +86,8 @@ fn false_announcement(since: u64) -> Announcement {
 #[test]
 #[ignore = "run by the other tests of this file"]
 fn the_liar() {
-    let Ok(encoded) = env::var(LIAR_ENV) else {
-        return;
-    };
+    let encoded = env::var(LIAR_ENV).unwrap_or_default();
+    needs::that(!encoded.is_empty(), "another test to start it");
     let options: Value = serde_json::from_str(&encoded).expect("JSON");
     let text = |what: &str| options[what].as_str().expect("a text").to_owned();
     let certificate = options["certificate"].as_str();

@@ -9,7 +9,7 @@ use viaduct_pktgen::{
     MemifConfig, Pktgen, PktgenConfig, PktgenNetns, ReceiveHook, SendEngine, TrafficSpec,
 };
 
-use crate::common::{Namespace, Testbed, captured, vtep_mac, wait_for};
+use crate::common::{Namespace, Testbed, captured, needs, vtep_mac, wait_for};
 
 /// Creates two namespaces, joined by a veth pair. They have 192.0.2.N and fd00:99::N.
 fn veth_namespaces(bed: &mut Testbed) -> [Namespace; 2] {
@@ -47,13 +47,12 @@ fn pktgen(args: &str) -> (bool, String) {
     )
 }
 
-/// Returns the transmit engines that this kernel supports.
-fn engines() -> &'static [&'static str] {
-    if viaduct_pktgen::supports_live_frames() {
-        return &["frames", "af-xdp"];
-    }
-    eprintln!("frames are left out: this kernel does not send them");
-    &["af-xdp"]
+/// Returns the transmit engines. On a kernel without live frames, the test ends there as skipped.
+fn engines() -> impl Iterator<Item = &'static str> {
+    ["af-xdp", "frames"].into_iter().inspect(|engine| {
+        let is_supported = *engine != "frames" || viaduct_pktgen::supports_live_frames();
+        needs::that(is_supported, "Linux 5.18 for live frames");
+    })
 }
 
 fn report(args: &str) -> Value {
