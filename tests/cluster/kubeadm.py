@@ -50,9 +50,11 @@ def configuration(cluster, built):
     kubeadm = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
     # On a busy machine, a leader would lose its lease and exit.
     no_election = extra_args({"leader-elect": "false"})
-    audit = extra_args({"audit-policy-file": f"{CONFIGURATION}/audit.json", "audit-log-path": AUDIT_LOG})
+    audit = {"audit-policy-file": f"{CONFIGURATION}/audit.json", "audit-log-path": AUDIT_LOG}
+    # The specs are newer than conda-forge's API server, and expect this feature.
+    api_server = extra_args(audit | {"feature-gates": "RelaxedServiceNameValidation=true"})
     volumes = {"audit-policy": CONFIGURATION, "audit-log": AUDIT_LOG.rpartition("/")[0]}
-    audit["extraVolumes"] = [
+    api_server["extraVolumes"] = [
         {"name": name, "hostPath": path, "mountPath": path, "pathType": "DirectoryOrCreate"}
         for name, path in volumes.items()
     ]
@@ -71,7 +73,7 @@ def configuration(cluster, built):
         "etcd": {"local": {"imageTag": tag(built, "etcd")}},
         "dns": {"imageTag": tag(built, "coredns")},
         "proxy": {"disabled": cluster.proxy == "viaduct"},
-        "apiServer": audit,
+        "apiServer": api_server,
         "controllerManager": no_election,
         "scheduler": no_election,
     }

@@ -46,6 +46,8 @@ RUNNING = {
 CONDA_PACKAGES = ("kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16")
 FROM_CONDA = RUNNING.keys() - {"coredns"}
 IN_IMAGES = {
+    # A spec runs a DNS server of its own from the agnhost image.
+    "coredns": RUNNING["coredns"],
     "agnhost": ("kubernetes", "k8s.io/kubernetes/test/images/agnhost"),
     "regression-issue-74839": ("kubernetes", "k8s.io/kubernetes/test/images/regression-issue-74839"),
 }
