@@ -211,6 +211,12 @@ class GeneratedApi(MockApi):
     def locate(self, path: str) -> tuple[str, str]:
         return path if path in KINDS else "", ""
 
+    def keep_watches_alive(self) -> None:
+        """Sends a bookmark every minute. An idle agent would list again, and lose the last change."""
+        while True:
+            time.sleep(60)
+            self.send_bookmarks()
+
     def patch(self, resource: str, name: str, patch: Json) -> Json:
         return self.create(patch)
 
@@ -268,7 +274,9 @@ tls = None
 if said.certificate:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(said.certificate)
-tell = GeneratedApi((said.listen, said.port), tls).publish
+api = GeneratedApi((said.listen, said.port), tls)
+api.spawn(api.keep_watches_alive)
+tell = api.publish
 print("ready", flush=True)
 for command in sys.stdin:
     answer = "done"

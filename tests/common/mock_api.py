@@ -103,16 +103,21 @@ class MockApi:
     def publish(self, resource: str, kind: str, item: Json) -> Json:
         with self.lock:
             self.version += 1
-            stamp = {"metadata": {"resourceVersion": str(self.version)}}
-            item = item | {"metadata": item["metadata"] | stamp["metadata"]}
+            item = item | {"metadata": item["metadata"] | {"resourceVersion": str(self.version)}}
             event = {"type": kind, "object": item}
             self.events.append((self.version, resource, event))
             for queue, watched in self.watches.items():
                 if watched == resource:
                     queue.put(event)
-                if self.sends_bookmarks and self.version % 50 == 0:
-                    queue.put({"type": "BOOKMARK", "object": {"apiVersion": "v1", "kind": "Bookmark", **stamp}})
+            if self.sends_bookmarks and self.version % 50 == 0:
+                self.send_bookmarks()
             return item
+
+    def send_bookmarks(self) -> None:
+        with self.lock:
+            bookmark = {"apiVersion": "v1", "kind": "Bookmark", "metadata": {"resourceVersion": str(self.version)}}
+            for queue in self.watches:
+                queue.put({"type": "BOOKMARK", "object": bookmark})
 
     def locate(self, path: str) -> tuple[str, str]:
         """Returns the resource, which is empty for an unknown path, and the object's name, if any."""

@@ -173,14 +173,25 @@ fn measure_throughput_under_churn(
     println!("{:.2} of the rate without changes", with / without);
 }
 
+/// Starts `nft monitor` for new `objects`, and waits until it has read the table and subscribed.
+fn nft_monitor(node: &Node, objects: &str) -> Process {
+    let mut command = node.namespace.command("nft");
+    command.args(["monitor", "new", objects]);
+    let monitor = Process::start_with_input(command);
+    // `NETLINK_NETFILTER`, the port ID, and the group `NFNLGRP_NFTABLES`.
+    let subscription = ["12", &monitor.id().to_string(), "00000040"];
+    wait_for("nft monitor", || {
+        let sockets = node.namespace.run("cat /proc/net/netlink");
+        (sockets.lines()).any(|it| it.split_whitespace().skip(1).take(3).eq(subscription))
+    });
+    monitor
+}
+
 /// Measures how long a changed policy rule takes to appear in nftables. The policy selects a local
 /// pod.
 fn measure_policy_latency(node: &Node, api: &mut Process) {
     let changes = scaled(200);
-    let mut monitor = node.namespace.command("nft");
-    monitor.args(["monitor", "new", "rules"]);
-    let mut monitor = Process::start_with_input(monitor);
-    sleep(20);
+    let mut monitor = nft_monitor(node, "rules");
     let mut times = Vec::new();
     for port in 20_000..20_000 + changes {
         let written = Instant::now();
@@ -203,11 +214,7 @@ fn measure_policy_latency(node: &Node, api: &mut Process) {
 /// `idle` is the agent's CPU use without changes, in cores, and is subtracted.
 fn measure_endpoint_latency(node: &Node, api: &mut Process, agent: &TestAgent, idle: f64) {
     let changes = scaled(500);
-    let mut monitor = node.namespace.command("nft");
-    monitor.args(["monitor", "new", "elements"]);
-    let mut monitor = Process::start_with_input(monitor);
-    // `nft monitor` first reads the whole table.
-    sleep(20);
+    let mut monitor = nft_monitor(node, "elements");
     let (begin, ticks) = (Instant::now(), agent.cpu_ticks());
     let mut times = Vec::new();
     for change in 0..changes {
