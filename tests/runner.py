@@ -131,6 +131,8 @@ EXCLUSIVE = (
     "pods::bandwidth_limits::workers_keep_one_rate_together",
     "pods::bandwidth_limits::workers_and_qdiscs_share_one_rate",
     "datapath::packet_order::",
+    # Their first entries expire if filling the table takes two minutes.
+    "services::conntrack_quota::full_table_of_closed",
     "matrix::remaining_pairs",
     "matrix::subset",
     "tooling::pktgen::all_that",
