@@ -7,7 +7,7 @@ use viaduct_ir::RuleDrop;
 
 use super::Name;
 use super::field::{Expr, Family, Field};
-use super::ranges::comparable;
+use super::ranges::{comparable, gap};
 use super::value::Value;
 
 /// The longest rule comment that `nft` can read back, in bytes.
@@ -110,6 +110,10 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// The number of ranges up to which a list needs no interval set. A comparison takes up to three
+    /// of a rule's 128 expressions (`NFT_RULE_MAXEXPRS`).
+    pub const MAX_COMPARED_RANGES: usize = 8;
+
     /// Returns a rule that matches every packet and does nothing.
     pub fn new() -> Self {
         Self::default()
@@ -178,7 +182,7 @@ impl Rule {
 
     /// Avoids an anonymous set where possible: the kernel's time to create sets is quadratic.
     fn in_list(mut self, field: Field, values: Vec<Value>, negated: bool) -> Self {
-        if let Some(ranges) = comparable(&values) {
+        if let Some(ranges) = comparable(&values, Self::MAX_COMPARED_RANGES) {
             return self.compare_ranges(field, &ranges, negated);
         }
         match (&values[..], negated) {
@@ -200,6 +204,20 @@ impl Rule {
                 values,
                 negated,
             }),
+        }
+    }
+
+    /// Appends comparisons that match if `field` is in one of the merged `ranges`, or in
+    /// none of them if `negated`.
+    fn compare_ranges(self, field: Field, ranges: &[Value], negated: bool) -> Self {
+        let exclude = |rule: Self, range: Value| rule.is_not(field, range);
+        match ranges {
+            [first, .., last] if !negated => {
+                let gaps = ranges.windows(2).map(|pair| gap(pair[0], pair[1]));
+                gaps.fold(self.is(field, Value::range(*first, *last)), exclude)
+            }
+            [only] if !negated => self.is(field, *only),
+            _ => ranges.iter().copied().fold(self, exclude),
         }
     }
 
@@ -375,5 +393,69 @@ impl Rule {
         let text = text.chars().map(|it| if is_plain(it) { it } else { '_' });
         self.comment = Some(text.take(MAX_COMMENT).collect::<String>().into());
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ipnet::IpNet;
+
+    use super::*;
+    use crate::model::big_endian;
+
+    fn contains(range: &Value, port: u16) -> bool {
+        (big_endian(range.first())..=big_endian(range.last())).contains(&port.into())
+    }
+
+    fn matches(rule: &Rule, port: u16) -> bool {
+        rule.statements.iter().all(|statement| match statement {
+            Statement::Compare(_, operator, range) => {
+                contains(range, port) == (*operator == Operator::Equal)
+            }
+            _ => panic!("not a comparison: {rule}"),
+        })
+    }
+
+    #[test]
+    fn comparisons_match_exactly_the_listed_ports() {
+        const TOP: u16 = u16::MAX;
+        let pool = [
+            (9, 12),
+            (0, 1),
+            (2, 2),
+            (4, 6),
+            (5, 10),
+            (14, 14),
+            (TOP - 1, TOP),
+        ];
+        for chosen in 1_u8..1 << pool.len() {
+            let ranges = pool.iter().enumerate().filter(|it| chosen >> it.0 & 1 == 1);
+            let ranges: Vec<_> = ranges.map(|(_, it)| Value::range(it.0, it.1)).collect();
+            if !ranges.iter().any(Value::is_range) {
+                continue;
+            }
+            let any = Rule::new().is_any_of(Field::Dport, ranges.clone());
+            let none = Rule::new().is_none_of(Field::Dport, ranges.clone());
+            for port in (0..17).chain(TOP - 3..=TOP) {
+                let is_listed = ranges.iter().any(|it| contains(it, port));
+                assert_eq!(matches(&any, port), is_listed, "{port} in {any}");
+                assert_eq!(matches(&none, port), !is_listed, "{port} in {none}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_long_list_needs_an_interval_set() {
+        let rule = |count: usize| {
+            let prefixes = (0..count).map(|it| format!("fd00:{}::/32", 2 * it).parse::<IpNet>());
+            let prefixes = prefixes.map(|it| it.expect("a prefix"));
+            Rule::new().is_any_of(Field::Daddr(Family::V6), prefixes)
+        };
+        assert_eq!(
+            rule(2).to_string(),
+            "ip6 daddr fd00::-fd00:2:ffff:ffff:ffff:ffff:ffff:ffff ip6 daddr != fd00:1::/32"
+        );
+        assert!(!rule(Rule::MAX_COMPARED_RANGES).needs_intervals(|_| false));
+        assert!(rule(Rule::MAX_COMPARED_RANGES + 1).needs_intervals(|_| false));
     }
 }
