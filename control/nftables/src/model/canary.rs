@@ -11,13 +11,14 @@ use super::rule::{Rule, Statement};
 use super::set::{Key, Set};
 use super::value::Value;
 
-/// A concatenation selects `pipapo`, the one set type that all those kernels fill late.
-const KEY: [Field; 2] = [Field::L4Proto; 2];
+/// A concatenation selects `pipapo`, the one set type that all those kernels fill late. For a
+/// one-byte field, `nft` 1.0.6 would emit a byte swap that Linux 7.3 rejects.
+const KEY: [Field; 2] = [Field::Mark; 2];
 
 impl Set {
     /// Returns a canary, for [`Rule::before_canary`].
     pub fn canary() -> Self {
-        let all = Value::range(0_u8, u8::MAX);
+        let all = Value::range(0_u32, u32::MAX);
         let elements = [Key::new(all).and(all).element()];
         Self::new(KEY)
             .with_intervals()
