@@ -152,3 +152,31 @@ fn restore_sources(table: &mut Table, network: &NetworkOptions, plan: &DnsProxyP
     let check = Chain::filter(Hook::Postrouting, priority::SRCNAT + 5, check);
     table.add_chain("dns_proxy_sent", check);
 }
+
+#[cfg(test)]
+mod tests {
+    use viaduct_ir::DnsClient;
+
+    use super::*;
+
+    #[test]
+    fn many_port_ranges_are_tested_as_one() {
+        let client = DnsClient {
+            ports: (1..=9).map(|it| (100 * it, 100 * it + 9)).collect(),
+            ..DnsClient::default()
+        };
+        let plan = DnsProxyPlan {
+            listen: vec!["10.42.1.0:5353".parse().unwrap()],
+            clients: vec![client.into()],
+            ..DnsProxyPlan::default()
+        };
+        let mut table = Table::default();
+        redirect(&mut table, &plan, false);
+        let text = table.script();
+        assert_eq!(
+            text.matches("th dport 100-909 ip saddr").count(),
+            2,
+            "{text}"
+        );
+    }
+}
