@@ -180,6 +180,25 @@ fn a_granted_container_sends_from_its_prefixes_under_its_policies() {
 }
 
 #[test]
+fn grants_hold_with_long_lists_of_prefixes() {
+    let eight = |start| (0..8).map(move |it| format!("'{start}.{}.0/24', ", 2 * it));
+    let [granted, cidrs] = ["10.7", "10.240"].map(|it| eight(it).collect::<String>());
+    let grant = grant("shop/veth-v*").replace("prefixes = [", &format!("prefixes = [{granted}"));
+    let more = format!("policies = true\n{grant}");
+    let mut cluster =
+        TopologyBuilder::new().start_with_cni(PODS, &setup(&more, None), |_| json!({}));
+    for agent in &mut cluster.agents {
+        agent.stop();
+        let key = "cluster_prefixes = [";
+        agent.edit_config(key, &format!("{key}{cidrs}"));
+        agent.start();
+    }
+    let rules = (cluster.nodes[0].namespace).run("nft list chain inet viaduct loading");
+    assert!(rules.contains("rules-loading"), "{rules}");
+    check_grant(cluster);
+}
+
+#[test]
 fn deny_rules_cover_the_granted_sources_of_a_pod() {
     let more = format!("policies = true\n{}", grant("shop/veth-v*"));
     let cluster =

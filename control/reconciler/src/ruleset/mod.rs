@@ -12,6 +12,7 @@ mod flowtables;
 pub(crate) mod host_forward;
 mod host_ports;
 mod interlock;
+mod loading;
 mod nat_tracking;
 mod node_clients;
 pub(crate) mod node_sets;
@@ -105,6 +106,7 @@ pub(crate) fn build_table(
     let has_policies = cluster_rules.policies.is_some();
 
     let mut table = Table::new(owner_comment(fallback.map_or("", |it| &*it.node)));
+    loading::fill(&mut table, cluster);
     antispoof::fill(&mut table, options, network, macs, nodes);
     pmtu_antispoof::fill(&mut table, cluster, &overlay, underlay);
     if options.underlay.requires_encryption() {
@@ -230,6 +232,28 @@ mod tests {
         )
         .script();
         assert!(!without.contains("masquerade"));
+    }
+
+    #[test]
+    fn only_a_long_list_of_cluster_cidrs_needs_a_canary() {
+        let text = |count| {
+            let mut options = testing::options();
+            let more = (1..count).map(|it| format!("10.{}.0.0/16", 2 * it).parse::<IpNet>());
+            (options.networks[0].cluster_prefixes).extend(more.map(Result::unwrap));
+            let table = build_table(
+                &options,
+                &PodMacs::new(),
+                &NodeSets::from_routes(&options.routes),
+                &options.networks[0],
+                NAMES,
+                None,
+                ClusterRules::default(),
+            );
+            table.script()
+        };
+        let guard = "!= @cluster_canary counter drop comment \"rules-loading\"";
+        assert!(!text(8).contains(guard));
+        assert!(text(9).contains(guard));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! take them for external clients. The granted pod's own policies apply to them. In the tunnel they
 //! are SNATed to the gateway address, which is neither a pod's nor a node's identity.
 
+use ipnet::IpNet;
 use viaduct_nftables::Field::{Daddr, Iifname, Oifname, Saddr};
 use viaduct_nftables::{Chain, Family, Field, Hook, Rule, RuleDrop, Table, Value, priority};
 use viaduct_policy::ruleset::PolicyRuleset;
@@ -12,16 +13,21 @@ use super::node_sets::node_set;
 use super::{DISCOVERY, of_family};
 use crate::options::{AgentOptions, PortOptions};
 
-/// Returns one match for each of `pods` that has a grant in `family`.
+/// Returns disjoint matches for `pod`'s grants in `family`. None needs an interval set: while the
+/// kernel loads that, the granted sources would bypass the pod's policies.
+fn grants(pod: &PortOptions, family: Family, address: Field) -> Vec<Rule> {
+    let prefixes = IpNet::aggregate(&of_family(&pod.granted_sources, family).collect());
+    let lists = prefixes.chunks(Rule::MAX_COMPARED_RANGES);
+    (lists.map(|list| Rule::new().is_any_of(address, list.iter().copied()))).collect()
+}
+
+/// Returns the matches for the grants of `pods` in `family`, each on its pod's interface.
 fn matches(pods: &[PortOptions], family: Family, interface: Field, address: Field) -> Vec<Rule> {
-    let granted = pods
-        .iter()
-        .filter(|it| of_family(&it.granted_sources, family).next().is_some());
-    let rule = |pod: &PortOptions| {
-        (Rule::new().is(interface, Value::interface(&pod.interface)))
-            .is_any_of(address, of_family(&pod.granted_sources, family))
-    };
-    granted.map(rule).collect()
+    let rules = pods.iter().flat_map(|pod| {
+        let on_interface = || Rule::new().is(interface, Value::interface(&pod.interface));
+        (grants(pod, family, address).into_iter()).map(move |it| on_interface().then(&it))
+    });
+    rules.collect()
 }
 
 /// Returns the matches for the packets that `pods` send from their granted prefixes.
@@ -58,10 +64,10 @@ pub(super) fn fill(
         });
         let pods = std::slice::from_ref(pod);
         for family in Family::ALL {
-            for (sent, received) in sent(pods, family).zip(received(pods, family)) {
-                // A request that IPVS has load-balanced passes the output hook, without an interface.
-                let balanced =
-                    Rule::new().is_any_of(Saddr(family), of_family(&pod.granted_sources, family));
+            // A request that IPVS has load-balanced passes the output hook, without an interface.
+            let balanced = grants(pod, family, Saddr(family));
+            let both_directions = sent(pods, family).zip(received(pods, family));
+            for ((sent, received), balanced) in both_directions.zip(balanced) {
                 if options.underlay.requires_encryption() {
                     // Outside the tunnel, only the sources of pods and nodes are encrypted.
                     let plaintext = (Rule::new().in_set(Daddr(family), node_set(family)))
@@ -98,5 +104,21 @@ pub(super) fn fill(
         if !rules.is_empty() {
             table.add_chain(name, Chain::filter(hook, priority, rules));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn many_grants_need_no_interval_set() {
+        let mut pods = testing::options().ports;
+        let prefix = |it| format!("198.18.{}.0/24", 2 * it).parse().unwrap();
+        pods[0].granted_sources = (0..20).map(prefix).collect();
+        let rules: Vec<_> = sent(&pods, Family::V4).collect();
+        assert_eq!(rules.len(), 3);
+        assert!(!rules.iter().any(|it| it.needs_intervals(|_| false)));
     }
 }
