@@ -185,6 +185,7 @@ impl Rig {
         change(self);
         self.publish();
         self.await_backends();
+        self.await_old_announcers();
         self.await_router();
         let open = self.check_open_connections(&before);
         let new = self.check_new_connections(&before);
@@ -262,6 +263,24 @@ impl Rig {
         for node in (0..3).filter(|it| Some(*it) != self.stopped_agent) {
             wait_for("the agents' backends", || {
                 is_current(&self.cluster.agents[node])
+            });
+        }
+    }
+
+    /// Waits until each node has given up the IPs that another should announce. Until then, a late
+    /// announcement can move an IP back.
+    fn await_old_announcers(&self) {
+        if self.model.variant.is_bgp() || !self.model.is_up {
+            return;
+        }
+        for node in (0..3).filter(|it| Some(*it) != self.stopped_agent) {
+            let has_moved = |ip: &IpAddr| {
+                let mut expected = self.expected_nodes(&self.model, *ip).into_iter();
+                expected.any(|it| it != node && Some(it) != self.stopped_agent)
+            };
+            wait_for("the old announcers to yield", || {
+                let balancer = self.cluster.agents[node].status().load_balancer;
+                !balancer.is_some_and(|it| it.announced.iter().any(has_moved))
             });
         }
     }

@@ -33,6 +33,11 @@ const ANNOUNCE_DELAYS: [Duration; 5] = [
 /// The minimum interval between two announcements that defend one of this node's IPs against a
 /// conflicting claim by another host (`DEFEND_INTERVAL`, RFC 5227 section 1.1).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node leaves another host's claim unchallenged. Nodes see a change at different times,
+/// so the claimant may be the newly elected node.
+const CLAIM_GRACE: Duration = Duration::from_secs(1);
+/// The number of a new IP's announcements that do not wait for [`CLAIM_GRACE`].
+const URGENT_ANNOUNCEMENTS: usize = 3;
 /// The minimum interval between two corrective announcements of an IP. This node sends such an
 /// announcement when another host wrongly reports that the IP's announcing agent is stopping.
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -311,8 +316,11 @@ impl AnnouncementSchedule {
             self.announced.remove(&address);
         }
         if let Some(it) = self.announced.get_mut(&address) {
+            let next = it.next.get_or_insert(it.last + DEFEND_INTERVAL);
+            if !it.is_claimed && it.count >= URGENT_ANNOUNCEMENTS {
+                *next = (*next).max(now + CLAIM_GRACE);
+            }
             it.is_claimed = true;
-            it.next.get_or_insert((it.last + DEFEND_INTERVAL).max(now));
         }
     }
 }
@@ -379,6 +387,23 @@ mod tests {
         schedule.note_claim(ip(), now);
         schedule.note_stop(ip(), OTHER, now);
         assert_eq!(schedule.next_deadline(), Some(now + CORRECTION_INTERVAL));
+    }
+
+    #[test]
+    fn a_claim_is_challenged_only_after_a_grace_that_further_claims_do_not_extend() {
+        let (mut schedule, mut now) = (AnnouncementSchedule::new(1, OWN), Instant::now());
+        schedule.set(&roles([true, false, true]), now);
+        schedule.take_due(now);
+        schedule.note_claim(ip(), now);
+        assert_eq!(schedule.next_deadline(), Some(now + ANNOUNCE_DELAYS[1]));
+        while let Some(next) = schedule.next_deadline() {
+            now = next;
+            schedule.take_due(now);
+        }
+        now += DEFEND_INTERVAL;
+        schedule.note_claim(ip(), now);
+        schedule.note_claim(ip(), now + CLAIM_GRACE / 2);
+        assert_eq!(schedule.next_deadline(), Some(now + CLAIM_GRACE));
     }
 
     #[test]
