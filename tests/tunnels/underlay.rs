@@ -50,6 +50,28 @@ fn traffic_survives_link_flaps() {
 }
 
 #[test]
+fn next_hops_are_resolved_when_the_carrier_returns() {
+    let pair = NodePair::new(&AgentSetup::default());
+    let [a, b] = &pair.nodes;
+    // Only the agent can start a request: the kernel repeats none, and the peer sends none.
+    a.namespace
+        .run("sysctl -qw net.ipv4.neigh.eth0.retrans_time_ms=600000");
+    b.namespace
+        .run("ip neighbour replace 192.0.2.1 lladdr 2:0:0:0:0:1 dev eth0");
+    let await_entry = |text| {
+        wait_for(text, || {
+            a.namespace
+                .run("ip neighbour show 192.0.2.2")
+                .contains(text)
+        });
+    };
+    a.switch.run(&format!("ip link set {} down", a.switch_port));
+    await_entry("INCOMPLETE");
+    a.switch.run(&format!("ip link set {} up", a.switch_port));
+    await_entry("extern_learn REACHABLE");
+}
+
+#[test]
 fn traffic_survives_an_address_change() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let streams = pair.streams();

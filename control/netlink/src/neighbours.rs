@@ -118,22 +118,50 @@ impl Kernel {
         &self,
         keep: impl Fn(u32, IpAddr) -> bool,
     ) -> Result<(), KernelError> {
+        let all = self.next_hops().await?;
+        for (interface, address, _) in all.into_iter().filter(|it| !keep(it.0, it.1)) {
+            let request = RouteNetlinkMessage::DelNeighbour(message(interface, address));
+            let what = format!("remove neighbour {address}");
+            match self.request(&what, request, NLM_F_ACK).await {
+                Err(error) if !is_missing(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts each unfinished resolution of [`probe_next_hop`](Self::probe_next_hop), and keeps
+    /// its queued packets. One that began without a carrier would wait for its next request, or fail
+    /// and drop them.
+    ///
+    /// # Errors
+    ///
+    /// If a netlink request fails.
+    pub async fn restart_next_hops(&self) -> Result<(), KernelError> {
+        let all = self.next_hops().await?;
+        for (interface, address, _) in all.into_iter().filter(|it| it.2 == Nud::Incomplete) {
+            let mut request = message(interface, address);
+            request.header.state = Nud::None;
+            request.header.flags = NeighbourFlags::ExtLearned;
+            let request = RouteNetlinkMessage::NewNeighbour(request);
+            let what = format!("reset neighbour {address}");
+            self.request(&what, request, NLM_F_CREATE | NLM_F_ACK)
+                .await?;
+            self.probe_next_hop(interface, address).await?;
+        }
+        Ok(())
+    }
+
+    async fn next_hops(&self) -> Result<Vec<NextHopEntry>, KernelError> {
+        let mut all = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut request = NeighbourMessage::default();
             request.header.family = family;
             let request = RouteNetlinkMessage::GetNeighbour(request);
             let entries = self.dump("list neighbours", request).await?;
-            let unused = entries.iter().filter_map(exempt_next_hop);
-            for (interface, address) in unused.filter(|it| !keep(it.0, it.1)) {
-                let request = RouteNetlinkMessage::DelNeighbour(message(interface, address));
-                let what = format!("remove neighbour {address}");
-                match self.request(&what, request, NLM_F_ACK).await {
-                    Err(error) if !is_missing(&error) => return Err(error),
-                    _ => {}
-                }
-            }
+            all.extend(entries.iter().filter_map(exempt_next_hop));
         }
-        Ok(())
+        Ok(all)
     }
 
     async fn use_neighbour(
@@ -168,8 +196,10 @@ fn is_missing(error: &KernelError) -> bool {
     matches!(error.errno(), Some(libc::ENOENT | libc::ENODEV))
 }
 
-/// Returns the ifindex and the address of an entry that [`Kernel::probe_next_hop`] has exempted.
-fn exempt_next_hop(message: &RouteNetlinkMessage) -> Option<(u32, IpAddr)> {
+/// The ifindex, address and state of an entry that [`Kernel::probe_next_hop`] has exempted.
+type NextHopEntry = (u32, IpAddr, Nud);
+
+fn exempt_next_hop(message: &RouteNetlinkMessage) -> Option<NextHopEntry> {
     let RouteNetlinkMessage::NewNeighbour(message) = message else {
         return None;
     };
@@ -177,7 +207,8 @@ fn exempt_next_hop(message: &RouteNetlinkMessage) -> Option<(u32, IpAddr)> {
         && message.attributes.contains(&OWN_PROTOCOL);
     message.attributes.iter().find_map(|it| match it {
         NeighbourAttribute::Destination(address) if is_ours => {
-            Some((message.header.ifindex, neighbour_address(address)?))
+            let header = &message.header;
+            Some((header.ifindex, neighbour_address(address)?, header.state))
         }
         _ => None,
     })

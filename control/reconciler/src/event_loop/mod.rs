@@ -466,6 +466,11 @@ impl<D: DataPlane> Agent<D> {
     /// Asks the kernel to resolve or revalidate each neighbour whose probe timer has expired. The
     /// results arrive as netlink events.
     async fn probe_neighbours(&mut self) {
+        if self.reconciler.underlay.take_return()
+            && let Err(error) = self.kernel.restart_next_hops().await
+        {
+            debug!(%error, "cannot restart neighbour resolution");
+        }
         for probe in self.reconciler.due_probes(Instant::now()) {
             if let Err(error) = self
                 .kernel

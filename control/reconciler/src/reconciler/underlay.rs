@@ -28,6 +28,8 @@ pub(crate) struct UnderlayInterface {
     state: Result<Underlay, UnresolvedReason>,
     /// Since when the interface has had no carrier or no address.
     pub(super) lost: Option<Instant>,
+    /// Whether such a loss has ended since the last [`Self::take_return`].
+    has_returned: bool,
     /// The backoff for attaching the underlay.
     backoff: InterfaceBackoff,
 }
@@ -41,6 +43,7 @@ impl UnderlayInterface {
             link: TrackedLink::default(),
             state: Err(UnresolvedReason::UnderlayNotAttached(why.into())),
             lost: None,
+            has_returned: false,
             backoff: InterfaceBackoff::default(),
         }
     }
@@ -48,6 +51,11 @@ impl UnderlayInterface {
     /// Returns the interface's properties, or the reason why it is unusable.
     pub(super) fn state(&self) -> Result<&Underlay, &UnresolvedReason> {
         self.state.as_ref()
+    }
+
+    /// Returns true once after the interface has regained its carrier or address.
+    pub(crate) fn take_return(&mut self) -> bool {
+        std::mem::take(&mut self.has_returned)
     }
 
     pub(super) fn retry_at(&self) -> Option<Instant> {
@@ -148,6 +156,7 @@ impl<D: DataPlane> Reconciler<D> {
             );
         if is_lost != self.underlay.lost.is_some() {
             self.underlay.lost = is_lost.then_some(now);
+            self.underlay.has_returned = !is_lost;
             self.status_stale = true;
         }
         self.set_underlay(underlay, now);
