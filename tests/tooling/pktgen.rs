@@ -51,7 +51,7 @@ fn pktgen(args: &str) -> (bool, String) {
 fn engines() -> impl Iterator<Item = &'static str> {
     ["af-xdp", "frames"].into_iter().inspect(|engine| {
         let is_supported = *engine != "frames" || viaduct_pktgen::supports_live_frames();
-        needs::that(is_supported, "Linux 5.18 for live frames");
+        needs::that(is_supported, "a kernel that allows XDP live frames");
     })
 }
 
