@@ -15,6 +15,7 @@ mod diagnostics;
 mod dissemination;
 mod fragmentation;
 mod inbound;
+mod isolation;
 mod liveness;
 mod outdated;
 mod own_claims;
@@ -307,6 +308,7 @@ impl Engine {
                 if let Ok((member, _)) = postcard::take_from_bytes::<Member>(&bytes) {
                     self.note_source_address(&member, from, now);
                 }
+                self.membership.note_packet(&bytes, now);
                 self.run_swim(now, |foca, wanted| foca.handle_data(&bytes, wanted));
             }
             GossipMessage::Records(records) => {

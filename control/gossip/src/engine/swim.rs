@@ -10,9 +10,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
+use super::isolation::{Isolation, strip_updates};
 use super::{Engine, EngineTimer, GossipEvent, SwimTimings};
 use crate::record::{NodeRecord, RecordContent};
 use crate::wire::{GossipMessage, Member, SMALL_PAYLOAD};
+
+/// The most times that foca sends an update, in a cluster of 100,000 nodes.
+const MAX_TRANSMISSIONS: usize = 20;
 
 /// The packets, timers and notifications that one call into foca produces.
 #[derive(Default)]
@@ -70,6 +74,9 @@ pub struct Membership {
     members: Vec<SocketAddr>,
     /// Whether `members` needs to be refreshed from foca.
     members_stale: bool,
+    isolation: Isolation,
+    /// Whether foca has queued a verdict that this node must not spread.
+    has_doubtful_updates: bool,
 }
 
 impl Membership {
@@ -80,6 +87,8 @@ impl Membership {
             sized_for: 0,
             members: Vec::new(),
             members_stale: false,
+            isolation: Isolation::default(),
+            has_doubtful_updates: false,
         }
     }
 
@@ -113,6 +122,42 @@ impl Membership {
         }
         &self.members
     }
+
+    /// Records a received SWIM packet.
+    pub(super) fn note_packet(&mut self, packet: &[u8], now: Duration) {
+        let config = swim_config(self.detection, self.sized_for);
+        self.isolation.note_packet(packet, &config, now);
+    }
+
+    /// Asks each new suspect for its identity. A node that has rejoined ignores the probes of a
+    /// member that has missed its new one.
+    fn greet_suspects(&mut self, output: &mut SwimOutput) {
+        let suspects = output.timers.iter().filter_map(|(_, timer)| match timer {
+            Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.clone()),
+            _ => None,
+        });
+        for suspect in suspects.collect::<Vec<_>>() {
+            let _ = self.foca.announce(suspect, &mut *output);
+        }
+    }
+
+    /// Discards the queued updates if they have a verdict that may stem from [`Isolation`].
+    fn withhold_doubtful_updates(&mut self, output: &mut SwimOutput, now: Duration) {
+        let config = || swim_config(self.detection, self.sized_for);
+        let is_down = |it: &MembershipChange| matches!(it, MembershipChange::Down(_));
+        self.has_doubtful_updates |=
+            output.members.iter().any(is_down) && self.isolation.is_doubtful(&config(), now);
+        // foca drops an update only after it has sent it often enough, which takes a member.
+        if self.has_doubtful_updates && self.count() > 0 {
+            // An update that fits into no packet would stay forever.
+            let mut rounds = 0..self.foca.updates_backlog() * MAX_TRANSMISSIONS;
+            while self.foca.updates_backlog() > 0 && rounds.next().is_some() {
+                let _ = self.foca.gossip(SwimOutput::default());
+            }
+            (output.send.iter_mut()).for_each(|(_, packet)| strip_updates(packet));
+            self.has_doubtful_updates = false;
+        }
+    }
 }
 
 impl Engine {
@@ -138,6 +183,8 @@ impl Engine {
         let alone = self.membership.count() == 0;
         // foca's errors are harmless: they concern late packets or members that have since left.
         let _ = work(&mut self.membership.foca, &mut output);
+        self.membership.greet_suspects(&mut output);
+        self.membership.withhold_doubtful_updates(&mut output, now);
         self.channel.set_source(self.membership.me().address);
         for (to, data) in output.send {
             self.channel.send(to, &GossipMessage::Swim(data));

@@ -187,6 +187,27 @@ fn partitions_heal() {
     }
 }
 
+/// An isolated node finds its peers down. The others must not adopt that when it returns.
+#[test]
+fn a_returning_node_gets_no_healthy_node_declared_down() {
+    for count in [3, 10] {
+        for outage in [1, 2, 3, 4, 5, 6, 7, 8, 10, 30] {
+            for seed in 0..seeds(40) {
+                let mut net = cluster(count, seed, Faults::default());
+                net.run(secs(5));
+                net.sides[0] = 1;
+                net.run(secs(outage));
+                net.sides[0] = 0;
+                let is_wrong = |net: &SimNetwork| {
+                    (1..count).any(|by| (1..count).any(|of| !net.snapshot(by, of).answers))
+                };
+                let was_wrong = net.run_until(net.now + secs(30), is_wrong);
+                assert!(!was_wrong, "{count} nodes, {outage} s, seed {seed}");
+            }
+        }
+    }
+}
+
 /// Checks that no datagram exceeds 1,200 bytes, and that records are sent in smaller pieces on
 /// paths with a lower MTU.
 #[test]
