@@ -232,6 +232,32 @@ fn one_node_announces_and_another_takes_over() {
 }
 
 #[test]
+fn a_returning_node_takes_no_ip_before_it_finds_its_peers() {
+    let cluster = LoadBalancerRig::new(2, ADDRESSES, "", POOL);
+    let first = cluster.await_elected(ADDRESSES[0]);
+    let (node, agent) = (&cluster.nodes[1 - first], &cluster.agents[1 - first]);
+    let set_link = |state| (node.switch).run(&format!("ip link set {} {state}", node.switch_port));
+    // The wait after the agent's start must be over.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    set_link("down");
+    wait_for("the loss of the peer", || {
+        agent.peer_state(&cluster.agents[first].name) != "answers"
+    });
+    node.namespace.run(
+        "nft add table inet deaf { chain in { type filter hook input priority 0 ; udp dport 7950 drop ; } ; }",
+    );
+    let begun = Instant::now();
+    set_link("up");
+    while begun.elapsed().as_secs() < 4 {
+        let has_taken = cluster
+            .announcing_nodes(ADDRESSES[0])
+            .contains(&(1 - first));
+        // A node that stays alone announces after 10 seconds.
+        assert!(!has_taken || begun.elapsed().as_secs() >= 10);
+    }
+}
+
+#[test]
 fn a_stopped_agent_keeps_its_ip_until_its_host_is_gone() {
     let mut cluster = LoadBalancerRig::new(3, ADDRESSES, "", POOL);
     let address = ADDRESSES[0];

@@ -26,9 +26,9 @@ pub(crate) use self::backends::{BackendTracker, NodeBackends, local_services, se
 pub(crate) use self::election::{Election, EntryNodes, LiveNodes, Unannounced, live_nodes};
 pub use self::ignored::IGNORED_VALUE;
 
-/// How long a node waits after startup before it announces any IP. The first delay
-/// applies if the node sees a live peer, and the second if it sees none. Without a delay, the node
-/// would assume that it is the only node.
+/// How long a node waits after startup or a loss of its underlay before it announces any IP. The
+/// first delay applies if the node sees a live peer, and the second if it sees none. Without a
+/// delay, the node would assume that it is the only node.
 pub(crate) const JOIN_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
 /// Returns whether `address` is in one of the pools.

@@ -94,6 +94,7 @@ pub(crate) async fn run(
     let mut nodes = sources.gossip.map(GossipHandle::nodes);
     let mut balancer = L2Controller::default();
     let started = Instant::now();
+    let (mut joining_since, mut was_cut_off) = (started, false);
     let mut waiting_since = None;
     loop {
         let state = states.borrow_and_update().clone();
@@ -115,14 +116,18 @@ pub(crate) async fn run(
             }
             let nodes = nodes.as_mut().map(|it| it.borrow_and_update().clone());
             let me = &config.config().node.name;
+            let facts = LocalFacts::new(&sources.status.get(), *departure.borrow_and_update());
+            if std::mem::replace(&mut was_cut_off, facts.underlay_down) || was_cut_off {
+                joining_since = Instant::now();
+            }
             let joined = nodes.as_ref().is_none_or(|nodes| {
                 let has_peer = nodes.iter().any(|(name, it)| name != me && it.answers);
-                started.elapsed() >= JOIN_DELAYS[usize::from(!has_peer)]
+                joining_since.elapsed() >= JOIN_DELAYS[usize::from(!has_peer)]
             });
             let inputs = ElectionInputs {
                 live: live_nodes(config.config(), &cluster_state.cluster, nodes.as_ref()),
                 backends: backends.update(config.config(), &cluster_state),
-                facts: LocalFacts::new(&sources.status.get(), *departure.borrow_and_update()),
+                facts,
                 bgp: config.config().bgp.clone(),
                 cluster: cluster_state.cluster,
                 assigned: state.assigned,
