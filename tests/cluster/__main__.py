@@ -29,7 +29,7 @@ import services
 import suites
 import upgrades
 import viaduct
-from cluster import Cluster
+from cluster import AlreadyUp, Cluster
 from machines import Failure, Machine
 
 NETWORKS = {"viaduct": viaduct, "bridge": bridge, "flannel": flannel}
@@ -151,6 +151,8 @@ def up(cluster, said):
     network = helm if (said.network, said.install) == ("viaduct", "helm") else NETWORKS[said.network]
     try:
         cluster.up(said.nodes, network, said.proxy, said.dns, said.gossip, said.set)
+    except AlreadyUp:
+        raise
     except BaseException:
         cluster.down()
         raise

@@ -17,6 +17,10 @@ from nodes import Node
 CLUSTERS = Path(__file__).resolve().parents[2] / "target" / "cluster"
 
 
+class AlreadyUp(Failure):
+    """Another command's cluster has this name, and must be left alone."""
+
+
 class Cluster:
     """The cluster of this name."""
 
@@ -45,7 +49,7 @@ class Cluster:
         self.proxy, self.dns, self.gossip, self.settings = proxy, dns, gossip, settings
         self.network = network
         if first_processes(self.folder):
-            raise Failure(f"cluster {self.folder.name} is up already; ./dev cluster down ends it")
+            raise AlreadyUp(f"cluster {self.folder.name} is up already; ./dev cluster down ends it")
         built = programs.build(programs.RUNNING)
         self.images = [kubeadm.archive(built, kubeadm.ADDONS), images.archive()]
         control_plane = kubeadm.archive(built, kubeadm.CONTROL_PLANE)
