@@ -146,6 +146,13 @@ impl Topology<3> {
              - {{action: Deny, {all}}}\n"
         );
         self.bed.manifest("domains.yaml", &policy);
+        self.await_domain_rules();
+    }
+
+    /// Waits until the proxy gets the queries of `app`. The fast path learns of a pod's first policy
+    /// after nftables, and forwards queries to other pods until then.
+    pub fn await_domain_rules(&self) {
         self.nodes[0].namespace.await_dns_proxy(&self.pods[0].v4());
+        wait_for("the fast path", || self.agents[0].status().isolated > 0);
     }
 }

@@ -232,7 +232,7 @@ fn queries_through_the_proxy_are_explained_and_not_denied() {
     let output = prints(agent, &check, &["still allowed: *.example.com"]);
     assert!(!output.contains("port 53"), "{output}");
     cluster.bed.manifest("domains.yaml", policy);
-    cluster.nodes[0].namespace.await_dns_proxy(&app.v4());
+    cluster.await_domain_rules();
     await_output(
         agent,
         "policy why veth-app a.example.com 443",

@@ -68,7 +68,7 @@ fn restrict_queries(cluster: &Topology<3>, pattern: &str, more: &str) {
          [{{ports: [{{port: '53'}}], rules: {{dns: [{{matchPattern: '{pattern}'}}]}}}}]}}]}}\n"
     );
     cluster.bed.manifest("domains.yaml", &policy);
-    (cluster.nodes[0].namespace).await_dns_proxy(&cluster.pods[0].v4());
+    cluster.await_domain_rules();
 }
 
 /// A counted denial would show a SYN that came before its address, even if a later one got through.

@@ -30,7 +30,7 @@ fn write_policies(cluster: &Topology<3>, specs: &[&str]) {
         )
     });
     (cluster.bed).manifest("domains.yaml", &policies.collect::<Vec<_>>().join("---\n"));
-    (cluster.nodes[0].namespace).await_dns_proxy(&cluster.pods[0].v4());
+    cluster.await_domain_rules();
 }
 
 /// Writes a DNS Service with the label `k8s-app: LABEL`.
