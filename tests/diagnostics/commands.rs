@@ -388,7 +388,8 @@ fn overflow_stalled_worker(hooks: TestAttachMode, verdict: DropVerdict) {
     let agent = bed.agent_with(&node, &[&pod], &[(2, &vtep_mac(2))], &setup);
     let rows = |verdict: DropVerdict| {
         let mut rows = agent.drops().drops;
-        rows.retain(|row| row.verdict == verdict && row.packets > 0);
+        // nftables drops the pod's multicast reports until the eBPF program is attached.
+        rows.retain(|row| row.verdict == verdict && row.reason != "multicast");
         rows
     };
     let spoofed = || {
@@ -396,7 +397,11 @@ fn overflow_stalled_worker(hooks: TestAttachMode, verdict: DropVerdict) {
             .iter()
             .any(|row| row.reason == "spoofed")
     };
-    assert!(rows(verdict).is_empty() && !spoofed());
+    assert!(
+        rows(verdict).is_empty() && !spoofed(),
+        "{:?}",
+        agent.drops()
+    );
     let stuck = agent.stall_thread("worker-0");
     let gateway = node.namespace.run("ip -brief link show veth-web");
     let gateway = gateway.split_whitespace().nth(2).expect("its MAC");
