@@ -192,7 +192,14 @@ fn partitions_heal() {
 fn a_returning_node_gets_no_healthy_node_declared_down() {
     for count in [3, 10] {
         for outage in [1, 2, 3, 4, 5, 6, 7, 8, 10, 30] {
-            for seed in 0..seeds(40) {
+            // With these seeds, a member misses the returning node's new identity.
+            let rare = match (count, outage) {
+                (3, 8) => Some(18),
+                (10, 4) => Some(6),
+                (10, 10 | 30) => Some(11),
+                _ => None,
+            };
+            for seed in (0..seeds(40)).chain(rare) {
                 let mut net = cluster(count, seed, Faults::default());
                 net.run(secs(5));
                 net.sides[0] = 1;
