@@ -200,19 +200,21 @@ mod tests {
         overlay_mtu: 1450,
     };
 
+    fn script(
+        options: &AgentOptions,
+        masquerade: Option<&[IpNet]>,
+        rules: ClusterRules<'_>,
+    ) -> String {
+        let (macs, nodes) = (PodMacs::new(), NodeSets::from_routes(&options.routes));
+        let network = &options.networks[0];
+        build_table(options, &macs, &nodes, network, NAMES, masquerade, rules).script()
+    }
+
     #[test]
     fn every_family_has_its_rules() {
         let options = testing::options();
-        let text = build_table(
-            &options,
-            &PodMacs::new(),
-            &NodeSets::from_routes(&options.routes),
-            &options.networks[0],
-            NAMES,
-            Some(&["172.16.0.0/12".parse().unwrap()]),
-            ClusterRules::default(),
-        )
-        .script();
+        let unmasqueraded = ["172.16.0.0/12".parse().unwrap()];
+        let text = script(&options, Some(&unmasqueraded), ClusterRules::default());
         for part in [
             "ip saddr 10.42.0.0/16 ip daddr 10.42.0.0/16 goto between_pods",
             "snat ip to 10.42.1.0",
@@ -221,16 +223,7 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }
-        let without = build_table(
-            &options,
-            &PodMacs::new(),
-            &NodeSets::from_routes(&options.routes),
-            &options.networks[0],
-            NAMES,
-            None,
-            ClusterRules::default(),
-        )
-        .script();
+        let without = script(&options, None, ClusterRules::default());
         assert!(!without.contains("masquerade"));
     }
 
@@ -240,16 +233,7 @@ mod tests {
             let mut options = testing::options();
             let more = (1..count).map(|it| format!("10.{}.0.0/16", 2 * it).parse::<IpNet>());
             (options.networks[0].cluster_prefixes).extend(more.map(Result::unwrap));
-            let table = build_table(
-                &options,
-                &PodMacs::new(),
-                &NodeSets::from_routes(&options.routes),
-                &options.networks[0],
-                NAMES,
-                None,
-                ClusterRules::default(),
-            );
-            table.script()
+            script(&options, None, ClusterRules::default())
         };
         let guard = "!= @cluster_canary counter drop comment \"rules-loading\"";
         assert!(!text(8).contains(guard));
@@ -260,19 +244,11 @@ mod tests {
     fn only_dnated_connections_get_random_source_ports() {
         let options = testing::options();
         let services = Table::default();
-        let text = build_table(
-            &options,
-            &PodMacs::new(),
-            &NodeSets::from_routes(&options.routes),
-            &options.networks[0],
-            NAMES,
-            Some(&[]),
-            ClusterRules {
-                services: Some(&services),
-                ..ClusterRules::default()
-            },
-        )
-        .script();
+        let rules = ClusterRules {
+            services: Some(&services),
+            ..ClusterRules::default()
+        };
+        let text = script(&options, Some(&[]), rules);
         let is_snat = |rule: &&str| rule.contains(" snat ip") || rule.contains(" masquerade");
         for rule in text.lines().filter(is_snat) {
             let is_dnated = rule.contains("ct status dnat") && !rule.contains("127.0.0.0/8");
