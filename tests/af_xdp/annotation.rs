@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::common::{
     AgentSetup, Container, LONG_HEARTBEAT, Namespace, Runtime, TestAgent, TestAttachMode, Testbed,
-    TopologyBuilder, Transport, decode, local_api_config, socket_address, wait_for,
+    TopologyBuilder, Transport, local_api_config, socket_address, wait_for,
 };
 
 const ALLOWED: &str = "[af_xdp]\nannotation_namespaces = ['shop']\n";
@@ -173,9 +173,13 @@ fn annotate_containers(released: Option<String>) {
     ];
     let objects = json!({
         "nodes": [{ "metadata": { "name": bed.node_name(1) } }],
-        "pods": cases.map(|(name, _, value, _)| pod_object("shop", name, value)),
+        "pods": cases.map(|(name, _, value, _)| {
+            let mut pod = pod_object("shop", name, value);
+            pod["spec"] = json!({ "nodeName": bed.node_name(1) });
+            pod
+        }),
     });
-    let mut api_server = node.namespace.fixed_api_server(&objects);
+    let api_server = node.namespace.api_server(&objects);
     let kubernetes = local_api_config(bed.directory.path());
     let more = format!("{ALLOWED}{kubernetes}");
     let mut agent = bed.agent_with(&node, &[&backend], &[], &setup(&more));
@@ -195,9 +199,7 @@ fn annotate_containers(released: Option<String>) {
         }
     };
     check(&agent);
-    let mut events = std::iter::repeat_with(|| decode::<Value>(&api_server.line()));
-    let event = events.find(|it| it["regarding"]["kind"] == "Pod");
-    let event = event.expect("an Event");
+    let event = api_server.await_event(|it| it["regarding"]["kind"] == "Pod");
     assert_eq!(event["regarding"]["uid"], "typo");
     assert!(event["note"].to_string().contains("viaduct/datapath"));
 

@@ -3,7 +3,37 @@
 use std::fs;
 use std::path::Path;
 
-use super::{Namespace, Process};
+use serde_json::Value;
+use tempfile::NamedTempFile;
+
+use super::watchdog::prefix;
+use super::{Namespace, PYTHON, Process, script, wait_for};
+
+/// A mock API server that stores a test's objects and records Events.
+pub struct ApiServer {
+    process: Process,
+    events: NamedTempFile,
+}
+
+impl ApiServer {
+    /// Creates or patches `objects`, which maps resource names such as `nodes` to lists.
+    pub fn apply(&mut self, objects: &Value) {
+        self.process.write(&format!("{objects}\n"));
+        assert_eq!(self.process.line(), "done", "{objects}");
+    }
+
+    /// Waits for the first Event that is `wanted`.
+    pub fn await_event(&self, wanted: impl Fn(&Value) -> bool) -> Value {
+        let mut event = None;
+        wait_for("an Event", || {
+            let text = fs::read_to_string(&self.events).expect("a file");
+            let mut events = text.lines().filter_map(|it| serde_json::from_str(it).ok());
+            event = events.find(&wanted);
+            event.is_some()
+        });
+        event.expect("an Event")
+    }
+}
 
 impl Namespace {
     /// Serves a generated cluster whose first Node is `own`. See `api.py` for the `options`.
@@ -11,11 +41,22 @@ impl Namespace {
         self.start_script("api.py", &format!("--own {own} {options}"))
     }
 
-    /// Serves fixed `objects`. The process prints the Events that it receives.
-    pub fn fixed_api_server(&self, objects: &serde_json::Value) -> Process {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        fs::write(&file, objects.to_string()).expect("written");
-        self.start_script("fixed_api.py", &file.path().to_string_lossy())
+    /// Starts a server with the `objects` of [`ApiServer::apply`].
+    pub fn api_server(&self, objects: &Value) -> ApiServer {
+        self.api_server_at("127.0.0.1", objects)
+    }
+
+    /// Like [`api_server`](Self::api_server), at another address.
+    pub fn api_server_at(&self, address: &str, objects: &Value) -> ApiServer {
+        let events = NamedTempFile::with_prefix(prefix()).expect("a file");
+        let mut command = self.command(PYTHON);
+        command
+            .args([&script("mock_api.py"), address])
+            .arg(events.path());
+        let process = Process::start_with_input(command);
+        let mut server = ApiServer { process, events };
+        server.apply(objects);
+        server
     }
 }
 

@@ -1,12 +1,17 @@
 """A mock Kubernetes API server with list, watch and merge patch, which can go down and return.
 
 A subclass can override `locate`, `items`, `create` and `patch`.
+
+`mock_api.py ADDRESS FILE` serves on port 6443, and appends each Event to FILE. Each line of stdin
+maps resource names to lists of objects, which are created or merged into the existing ones. The
+server starts after the first line.
 """
 
 import contextlib
 import json
 import socket
 import ssl
+import sys
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -48,7 +53,7 @@ class MockApi:
     sends_bookmarks = False
     version = 1
 
-    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None = None, objects: Json | None = None) -> None:
         self.address, self.tls = address, tls
         self.objects: defaultdict[str, dict[str, Json]] = defaultdict(dict)
         self.events: deque[tuple[int, str, Json]] = deque(maxlen=1000)
@@ -56,6 +61,7 @@ class MockApi:
         # No watch sends an event while this lock is held.
         self.lock = threading.RLock()
         self.connections: set[socket.socket] = set()
+        self.apply(objects or {})
         self.start()
 
     @staticmethod
@@ -95,6 +101,13 @@ class MockApi:
             name = item["metadata"]["name"]
             kind = "MODIFIED" if name in self.objects[resource] else "ADDED"
             self.objects[resource][name] = self.publish(resource, kind, item)
+
+    def apply(self, objects: Json) -> None:
+        """Creates or patches the objects that are listed under each resource name."""
+        with self.lock:
+            for resource, items in objects.items():
+                for item in items:
+                    self.put(resource, merge(self.objects[resource].get(item["metadata"]["name"]), item))
 
     def delete(self, resource: str, name: str) -> None:
         with self.lock:
@@ -170,7 +183,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         api, url = self.server, urlsplit(self.path)
         (resource, name), query = api.locate(url.path), dict(parse_qsl(url.query))
-        if name or not resource:
+        if url.path == "/version":
+            self.reply({"major": "1", "minor": "34", "gitVersion": "v1.34.0"})
+        elif name or not resource:
             self.reply(api.objects[resource].get(name) or failure())
         elif "watch" in query:
             self.watch(resource, query)
@@ -202,3 +217,22 @@ class Handler(BaseHTTPRequestHandler):
     def send_event(self, event: Json) -> None:
         line = json.dumps(event).encode() + b"\n"
         self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
+
+
+class RecordingApi(MockApi):
+    def create(self, item: Json) -> Json:
+        with self.lock, open(sys.argv[2], "a") as events:
+            print(json.dumps(item), file=events)
+        return super().create(item)
+
+
+def main() -> None:
+    api = RecordingApi((sys.argv[1], 6443), objects=json.loads(sys.stdin.readline()))
+    print("done", flush=True)
+    for line in sys.stdin:
+        api.apply(json.loads(line))
+        print("done", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -59,7 +59,7 @@ use timing::is_full_run;
 
 pub use address_echo::{address_echo_server, observed_source, probe_addresses, reaches};
 pub use agent_setup::{AgentSetup, LONG_HEARTBEAT, SHORT_TIMERS, vtep_mac};
-pub use api_server::local_api_config;
+pub use api_server::{ApiServer, local_api_config};
 pub use attach_mode::{TestAttachMode, clsact, kernel_version};
 pub use cluster::{VtepAnnotation, pod_prefixes};
 pub use cni::{

@@ -5,17 +5,12 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::rig::{
-    KEYS, NODES, PORT, await_gateways, await_no_gateway, await_problem, await_sources, ensure,
-    eventually, on_nodes, policy, setup, with_ip,
+    KEYS, NODES, PORT, await_gateways, await_no_gateway, await_problem, await_sources, on_nodes,
+    policy, setup, with_ip,
 };
-use crate::common::{Pod, Process, Testbed, TopologyBuilder, local_api_config, pod_prefixes};
+use crate::common::{Pod, Testbed, TopologyBuilder, local_api_config, pod_prefixes};
 
 const POLICIES: &str = "ciliumegressgatewaypolicies";
-
-fn put(api: &mut Process, resource: &str, object: &Value) {
-    api.write(&format!("{resource} {object}\n"));
-    assert_eq!(api.line(), "done", "{resource} {object}");
-}
 
 fn node_object(bed: &Testbed, n: u8, role: &str) -> Value {
     let ips = NODES[usize::from(n) - 1].map(|it| json!({ "type": "InternalIP", "address": it }));
@@ -42,14 +37,12 @@ fn claims_pass_through_nodes_and_an_invalid_policy_fails_closed_alone() {
     let _server = hosts.outside.serve("outside", &[PORT]);
     // The API server has an address of its own, because no policy selects traffic to one.
     hosts.outside.run("ip address add 192.0.2.60/24 dev eth0");
-    let events = directory.join("events");
-    let words = format!("192.0.2.60 {}", events.display());
-    let mut api = hosts.outside.start_script("editable_api.py", &words);
-    put(&mut api, "nodes", &node_object(bed, 1, "worker"));
-    put(&mut api, "nodes", &node_object(bed, 2, "gateway"));
-    put(&mut api, "pods", &pod_object(bed, &app, "app"));
-    put(&mut api, "pods", &pod_object(bed, &other, "other"));
-    put(&mut api, POLICIES, &policy(&[on_nodes("gateway")]));
+    let objects = json!({
+        "nodes": [node_object(bed, 1, "worker"), node_object(bed, 2, "gateway")],
+        "pods": [pod_object(bed, &app, "app"), pod_object(bed, &other, "other")],
+        POLICIES: [policy(&[on_nodes("gateway")])],
+    });
+    let mut api = hosts.outside.api_server_at("192.0.2.60", &objects);
 
     let more = local_api_config(directory) + KEYS + "policies = true\n";
     let kubeconfig = directory.join("kubeconfig");
@@ -61,25 +54,20 @@ fn claims_pass_through_nodes_and_an_invalid_policy_fails_closed_alone() {
     await_sources("an unselected pod", &other.namespace, NODES[0]);
 
     // Node 1 has the better rank, and must respect the claim on the other Node.
-    put(&mut api, "nodes", &node_object(bed, 1, "gateway"));
+    api.apply(&json!({ "nodes": [node_object(bed, 1, "gateway")] }));
     let mut invalid = policy(&[with_ip("not-an-address")]);
     invalid["metadata"] = json!({ "name": "mistyped", "uid": "1234" });
     invalid["spec"]["selectors"][0]["podSelector"]["matchLabels"]["app"] = "other".into();
-    put(&mut api, POLICIES, &invalid);
+    api.apply(&json!({ POLICIES: [invalid] }));
     await_problem(&first, &["mistyped"]);
     await_no_gateway(&first, &other.namespace);
-    eventually("an Event about the invalid policy", || {
-        let text = fs::read_to_string(&events).unwrap_or_default();
-        let mut all = (text.lines()).filter_map(|it| serde_json::from_str::<Value>(it).ok());
-        let is_found = all.any(|it| it["regarding"]["name"] == "mistyped");
-        ensure(is_found, text.clone())
-    });
+    api.await_event(|it| it["regarding"]["name"] == "mistyped");
     for agent in [&first, &second] {
         await_gateways(bed, agent, &[2]);
     }
     await_sources("beside an invalid policy", &app.namespace, NODES[1]);
 
-    put(&mut api, "nodes", &node_object(bed, 2, "worker"));
+    api.apply(&json!({ "nodes": [node_object(bed, 2, "worker")] }));
     await_gateways(bed, &second, &[1]);
     await_sources("after the holder lost its label", &app.namespace, NODES[0]);
 }

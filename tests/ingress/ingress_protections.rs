@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::thread;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use viaduct_api::ingress::ProblemReport;
 
 use super::annotations::{
@@ -172,7 +172,7 @@ fn problem_is_published_as_event_on_ingress() {
             "spec": { "type": "ExternalName", "externalName": "127.1" },
         }],
     });
-    let mut api = namespace.fixed_api_server(&objects);
+    let api = namespace.api_server(&objects);
     let config = format!(
         "[node]\nname = \"a\"\n[underlay]\ninterface = \"lo\"\n[runtime]\ndirectory = \"{}\"\n\
          {}[ingress]\nexternal_names = true\n\
@@ -187,15 +187,14 @@ fn problem_is_published_as_event_on_ingress() {
     fs::write(&file, config).expect("a file");
     command.arg(file);
     let _proxy = Process::start(command);
-    let event: Value = serde_json::from_str(&api.line()).expect("an Event");
+    let event = api.await_event(|it| it["regarding"]["name"] == "admin");
     let regarding = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "namespace": "shop", "name": "admin", "uid": "1234",
     });
     assert_eq!(event["regarding"], regarding, "{event}");
     assert!(event["note"].to_string().contains(AUTH), "{event}");
-    let event = api.line();
-    assert!(event.contains("resolves to a loopback"), "{event}");
+    api.await_event(|it| it["note"].to_string().contains("resolves to a loopback"));
 }
 
 #[test]

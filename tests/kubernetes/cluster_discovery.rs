@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Node, Process, TestAgent, Testbed, VtepAnnotation, local_api_config, wait_for,
+    AgentSetup, ApiServer, Node, TestAgent, Testbed, VtepAnnotation, local_api_config, wait_for,
 };
 
 const CONFIGURED: &str = "cluster_prefixes = [\"10.244.0.0/16\", \"fd00:10:244::/48\"]\n";
@@ -37,7 +37,7 @@ impl DiscoveringNode {
 
     /// Starts an API server with `objects`, this node, and the control-plane Node `control`, which
     /// has `annotations`.
-    fn serve(&self, mut objects: Value, annotations: &Value) -> Process {
+    fn serve(&self, mut objects: Value, annotations: &Value) -> ApiServer {
         // A worker's kubelet can write this annotation, so it must be ignored.
         let spoofed = json!({ "k3s.io/node-args": r#"["server","--cluster-cidr","10.0.0.0/8"]"# });
         objects["nodes"] = json!([
@@ -47,7 +47,7 @@ impl DiscoveringNode {
             },
             { "metadata": { "name": "control", "labels": { ROLE: "" }, "annotations": annotations } },
         ]);
-        self.node.namespace.fixed_api_server(&objects)
+        self.node.namespace.api_server(&objects)
     }
 
     /// Starts the agent. Restarts it if it used the cached CIDR because the API server took over
@@ -100,7 +100,9 @@ fn cluster_cidr_is_discovered_and_survives_an_outage() {
         controller_manager(&it.agent.name, "10.0.0.0/8"),
     ];
     let kubeadm = "kind: ClusterConfiguration\nnetworking:\n  podSubnet: 10.40.0.0/14\n";
-    let kubeadm = json!({ "kubeadm-config": { "data": { "ClusterConfiguration": kubeadm } } });
+    let kubeadm = json!({ "configmaps": [{
+        "metadata": { "name": "kubeadm-config" }, "data": { "ClusterConfiguration": kubeadm },
+    }] });
     let k3s = |arguments: &str| json!({ "k3s.io/node-args": arguments });
     let custom = k3s(r#"["server","--cluster-cidr","10.40.0.0/13"]"#);
     for (objects, annotations, expected) in [
@@ -154,8 +156,7 @@ fn missing_or_unusable_cluster_cidr_is_a_clear_error() {
         ("", "cannot discover the cluster CIDR"),
         ("10.43.0.0/16", "podCIDRs lie outside"),
     ] {
-        let version = json!({ "major": "1", "minor": "34", "gitVersion": "v1.34.0" });
-        let objects = json!({ "version": version, "pods": [controller_manager("control", cidr)] });
+        let objects = json!({ "pods": [controller_manager("control", cidr)] });
         let _server = it.serve(objects, &json!({}));
         let error = it.refusal(&["check", "--kubernetes"]);
         assert!(error.contains(expected), "{cidr}: {error}");

@@ -43,7 +43,7 @@ fn a_waiting_agent_gives_its_reason_to_status_and_the_plugin() {
     await_reason("chart value apiServers");
     let _server = agent
         .namespace
-        .fixed_api_server(&json!({ "nodes": [{ "metadata": { "name": agent.name } }] }));
+        .api_server(&json!({ "nodes": [{ "metadata": { "name": agent.name } }] }));
     await_reason("--allocate-node-cidrs");
     waiting.signal("-KILL");
     wait_for("the reason to expire", || {
@@ -74,7 +74,7 @@ fn an_uncalled_plugin_and_a_running_kube_proxy_are_reported() {
         json!({ "metadata": { "name": agent.name }, "spec": { "podCIDRs": pod_prefixes(1) } });
     let _server = agent
         .namespace
-        .fixed_api_server(&json!({ "nodes": [node], "pods": pods }));
+        .api_server(&json!({ "nodes": [node], "pods": pods }));
     agent.start();
     wait_for("both problems", || {
         let (is_healthy, output) = agent.command("doctor");

@@ -10,7 +10,7 @@ use viaduct_api::ports::Hook;
 
 use crate::common::{
     self, AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
-    Testbed, VtepAnnotation, decode, local_api_config, rounds, vtep_mac, wait_for,
+    Testbed, VtepAnnotation, local_api_config, rounds, vtep_mac, wait_for,
 };
 
 const RATE: f64 = 20_000_000.0;
@@ -377,9 +377,12 @@ fn a_blocked_pod_gets_an_event() {
     let (node, pod) = (bed.node(1, 1), bed.namespace("slow"));
     let objects = json!({
         "nodes": [{ "metadata": { "name": bed.node_name(1) } }],
-        "pods": [{ "metadata": { "namespace": "shop", "name": "slow", "uid": "1234" } }],
+        "pods": [{
+            "metadata": { "namespace": "shop", "name": "slow", "uid": "1234" },
+            "spec": { "nodeName": bed.node_name(1) },
+        }],
     });
-    let mut api_server = node.namespace.fixed_api_server(&objects);
+    let api_server = node.namespace.api_server(&objects);
     let more = local_api_config(bed.directory.path());
     let setup = AgentSetup {
         more: &more,
@@ -397,9 +400,8 @@ fn a_blocked_pod_gets_an_event() {
     node.namespace.run(&format!(
         "tc qdisc replace dev {interface} root handle 1: pfifo"
     ));
-    let mut events = std::iter::repeat_with(|| decode::<Value>(&api_server.line()));
-    let event = events.find(|it| it["note"].to_string().contains("bandwidth limit"));
-    assert_eq!(event.expect("an Event")["regarding"]["uid"], "1234");
+    let event = api_server.await_event(|it| it["note"].to_string().contains("bandwidth limit"));
+    assert_eq!(event["regarding"]["uid"], "1234");
     wait_for("the block", || pod.ping("192.0.2.1", 1, 56) == 0);
 }
 

@@ -5,15 +5,15 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use viaduct_api::drops::DropVerdict;
 
 use crate::bgp::rig::edit_node;
 use crate::common::Transport::{Tcp, Udp};
 use crate::common::{
-    AgentSetup, Flow, Namespace, SMALL, Testbed, Topology, TopologyBuilder, decode,
-    local_api_config, socket_address, wait_for,
+    AgentSetup, Flow, Namespace, SMALL, Testbed, Topology, TopologyBuilder, local_api_config,
+    socket_address, wait_for,
 };
 
 const NODE: [&str; 2] = ["192.0.2.1", "fd00:99::1"];
@@ -357,7 +357,7 @@ fn policies_from_an_api_server_select_by_label_and_fail_closed() {
             "spec": { "nodeSelector": { "matchLabels": { "role": role } }, "ingress": [rule] },
         })
     };
-    let mut api = node.namespace.fixed_api_server(&json!({
+    let api = node.namespace.api_server(&json!({
         "nodes": [{ "metadata": { "name": bed.node_name(1), "labels": { "role": "edge" } } }],
         "ciliumegressgatewaypolicies": [{ "metadata": { "name": "partners" } }],
         "ciliumclusterwidenetworkpolicies": [
@@ -378,8 +378,6 @@ fn policies_from_an_api_server_select_by_label_and_fail_closed() {
         println!("{problems}");
         problems.contains("selects no node") && problems.contains("`egress_gateways` is off")
     });
-    let mut events = std::iter::repeat_with(|| decode::<Value>(&api.line()));
-    let event = events.find(|it| it["regarding"]["name"] == "invalid");
-    let event = event.expect("an Event");
+    let event = api.await_event(|it| it["regarding"]["name"] == "invalid");
     assert!(event["note"].to_string().contains("fromEntitys"), "{event}");
 }

@@ -111,17 +111,14 @@ fn a_request_that_cannot_be_met_is_an_event() {
         }],
         "services": [service("metallb.io", 3), taken],
     });
-    let mut api = node.namespace.fixed_api_server(&objects);
+    let api = node.namespace.api_server(&objects);
     let more = local_api_config(bed.directory.path()) + POOLS;
     let setup = AgentSetup {
         more: &more,
         ..AgentSetup::default()
     };
     let _agent = bed.agent_with(&node, &[], &[], &setup);
-    let events = std::iter::repeat_with(|| serde_json::from_str::<Value>(&api.line()));
-    let mut events = events.map(|it| it.expect("an Event"));
-    let event = events.find(|it| it["reason"] == "AddressIsMissing");
-    let event = event.expect("an Event");
+    let event = api.await_event(|it| it["reason"] == "AddressIsMissing");
     assert_eq!(event["regarding"]["name"], "taken", "{event}");
     assert_eq!(event["regarding"]["uid"], "1234", "{event}");
     assert!(event["note"].to_string().contains("192.0.2.107"), "{event}");
