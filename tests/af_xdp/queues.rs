@@ -5,7 +5,7 @@ use viaduct_api::ports::PortState;
 use viaduct_api::status::{Worker, WorkerState};
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, NodePair, TestAgent, TestAttachMode, Testbed, wait_for,
+    AgentSetup, Fragments, LONG_HEARTBEAT, NodePair, TestAgent, TestAttachMode, Testbed, wait_for,
 };
 
 const FLOWS: u32 = 64;
@@ -184,7 +184,7 @@ fn worker_without_an_underlay_queue_hands_off_fragments_too() {
     let before = pair.agents.each_ref().map(|r| worker_counters(r)[1]);
     let mut exchanges = 0;
     wait_for("both second workers to hand over fragments", || {
-        let echo = web.udp_fragmentable(far, &far.v4(), &[1423, 1472]);
+        let echo = web.udp_with(far, &far.v4(), &[1423, 1472], Fragments::Allowed);
         assert_eq!((echo.answered, echo.lost), (2, 0));
         exchanges += 1;
         // Each datagram is handed over as two fragments.

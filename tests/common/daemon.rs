@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::traffic::{PYTHON, script};
+use super::scripts::{PYTHON, script};
 use super::{Namespace, is_full_run, run_ok, wait_for};
 
 /// How long to wait for an agent's reply. The CLI uses the same timeout.

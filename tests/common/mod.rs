@@ -9,16 +9,15 @@
     reason = "test support"
 )]
 
-mod address_echo;
 mod agent_setup;
 mod api_server;
 mod attach_mode;
 mod browser;
+mod capture;
 mod cluster;
 mod cni;
 mod command;
 mod daemon;
-mod datagrams;
 pub mod devtools;
 mod doc_page;
 mod domain_cluster;
@@ -36,31 +35,29 @@ pub mod nftables;
 mod node_local_dns;
 mod ovs;
 mod pair;
-mod peer;
 mod pod;
 mod programs;
 pub mod raw_peer;
 mod replies;
 mod request_stream;
+mod scripts;
 mod service_topology;
 mod shop_topology;
 mod spoofing;
-mod stream;
 mod testbed;
 mod timing;
 mod topology;
 mod traffic;
-mod traffic_peer;
 mod watchdog;
 
 use command::{need_installed, text};
 use testbed::BPFFS;
 use timing::is_full_run;
 
-pub use address_echo::{address_echo_server, observed_source, probe_addresses, reaches};
 pub use agent_setup::{AgentSetup, LONG_HEARTBEAT, SHORT_TIMERS, vtep_mac};
 pub use api_server::{ApiServer, local_api_config};
 pub use attach_mode::{TestAttachMode, clsact, kernel_version};
+pub use capture::{capture, captured, captured_lengths};
 pub use cluster::{VtepAnnotation, pod_prefixes};
 pub use cni::{
     Container, PLUGINS, Runtime, addresses, assert_no_container_state, container_state, one_agent,
@@ -68,7 +65,6 @@ pub use cni::{
 };
 pub use command::run_ok;
 pub use daemon::TestAgent;
-pub use datagrams::{Mesh, Receivers, Sender};
 pub use doc_page::{DocExample, DocPage};
 pub use domain_cluster::{KUBE_DNS, name_of};
 pub use gossip::{CLUSTER, write_key};
@@ -80,17 +76,15 @@ pub use namespace::{Namespace, Process};
 pub use node_local_dns::NODE_LOCAL_DNS;
 pub use ovs::OpenVswitch;
 pub use pair::{NodePair, bpftool};
-pub use peer::{Flow, Reply, SMALL, Server, Transport, responders, socket_address};
 pub use pod::{Node, Pod};
 pub use programs::{ingress, plugin};
 pub use replies::decode;
 pub use request_stream::RequestStream;
+pub use scripts::{PYTHON, script};
 pub use service_topology::{SERVICE, expected_source};
 pub use spoofing::PayloadListener;
-pub use stream::Stream;
 pub use testbed::Testbed;
 pub use timing::{rounds, wait_for};
 pub use topology::{Topology, TopologyBuilder};
-pub use traffic::{PYTHON, capture, captured, captured_lengths, script};
-pub use traffic_peer::TrafficPeer;
+pub use traffic::*;
 pub use watchdog::prefix_of;

@@ -107,14 +107,6 @@ impl Namespace {
         Process::start(command)
     }
 
-    /// Waits until at least `sockets` TCP sockets listen on `port`. The check does not send any
-    /// packets.
-    pub(super) fn await_listeners(&self, port: u16, sockets: usize) {
-        let list = format!("ss -Hltn sport = {port}");
-        let what = format!("a listener on port {port} in {}", self.name);
-        wait_for(&what, || self.run(&list).lines().count() >= sockets);
-    }
-
     /// Sends `count` pings with `size` bytes of payload, and returns the number of replies.
     pub fn ping(&self, address: &str, count: u32, size: u32) -> u32 {
         self.ping_with(&[], address, count, size)

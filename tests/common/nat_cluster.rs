@@ -4,7 +4,7 @@ use viaduct_api::ports::PortState;
 
 use super::service_topology::{PODS, backend, write_service, write_slices};
 pub use super::service_topology::{SERVICE, set_endpoints};
-use super::{AgentSetup, Namespace, Node, Pod, Process, Topology, TopologyBuilder, wait_for};
+use super::{AgentSetup, Namespace, Node, Pod, Topology, TopologyBuilder, wait_for};
 
 /// The first node's addresses.
 pub const NODE: [&str; 2] = ["192.0.2.1", "fd00:99::1"];
@@ -29,14 +29,9 @@ impl Topology<3> {
         hosts.start(PODS, setup)
     }
 
-    /// Starts a script in the last two pods, and waits until both are ready. `serve` gets a pod's
-    /// namespace and name.
-    pub fn start_backends(&self, serve: impl Fn(&Namespace, &str) -> Process) -> [Process; 2] {
-        [1, 2].map(|pod| {
-            let mut server = serve(&self.pods[pod].namespace, PODS[pod].1);
-            assert_eq!(server.line(), "ready");
-            server
-        })
+    /// Starts a server in the last two pods. `serve` gets a pod's namespace and name.
+    pub fn start_backends<T>(&self, serve: impl Fn(&Namespace, &str) -> T) -> [T; 2] {
+        [1, 2].map(|pod| serve(&self.pods[pod].namespace, PODS[pod].1))
     }
 
     /// Makes these pods the Service's backends, and waits until the first node uses them.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use super::traffic::{PYTHON, script};
+use super::scripts::{PYTHON, script};
 use super::{Namespace, Process, run_ok, wait_for};
 
 /// A `forge.py` process that records the payloads of received packets. The process runs until this

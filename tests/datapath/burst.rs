@@ -36,7 +36,7 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
         "[[routes]]\nnetwork = \"wide\"\nprefixes = [{prefixes}]\nvtep = \"192.0.2.2\"\nvtep_mac = \"{}\"\n",
         vtep_mac(2)
     );
-    let mut last = stream.arrived()[0];
+    let mut last = stream.arrived();
     for (what, add, count) in [("come", true, changes + 2), ("gone", false, 2)] {
         let begin = Instant::now();
         agents[0].reload(|before| {
@@ -55,7 +55,7 @@ fn adding_and_removing_100k_routes_loses_no_packets() {
             stream.lost() - before
         );
         stream.await_progress();
-        let now = stream.arrived()[0];
+        let now = stream.arrived();
         println!("{} datagrams meanwhile", now - last);
         last = now;
     }

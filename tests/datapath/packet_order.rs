@@ -1,8 +1,6 @@
 //! Checks that a flow's packets stay in order when it moves between the fast path and the workers.
 
-use std::process::Command;
-
-use crate::common::{AgentSetup, NodePair, PYTHON, TestAttachMode, run_ok, wait_for};
+use crate::common::{AgentSetup, NodePair, TestAttachMode, last_cpu, wait_for};
 
 /// The number of route changes. Each one briefly diverts packets to the workers.
 const CHANGES: u16 = 40;
@@ -20,9 +18,7 @@ fn flow_stays_ordered_with_xdp_underlay() {
 fn assert_no_reordering(hooks: TestAttachMode) {
     // Pin the worker to the sender's CPU, so that all packets share its queues. Packets sent from
     // two CPUs can be reordered in the veths between the nodes, on any datapath.
-    let mut python = Command::new(PYTHON);
-    let cpu = run_ok(python.args(["-c", "import os; print(max(os.sched_getaffinity(0)))"]));
-    let workers = format!("count = 1\ncpus = [{}]", cpu.trim());
+    let workers = format!("count = 1\ncpus = [{}]", last_cpu());
     let pair = NodePair::new(&AgentSetup {
         hooks: Some(hooks),
         workers: &workers,
@@ -46,7 +42,7 @@ fn assert_no_reordering(hooks: TestAttachMode) {
     }
     for stream in &streams {
         stream.await_progress();
-        assert_eq!(stream.reordered(), 0, "of {:?}", stream.arrived());
+        assert_eq!(stream.reordered(), 0, "of {}", stream.arrived());
     }
     assert!(
         pair.pod_rx_packets() > before,

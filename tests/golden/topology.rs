@@ -19,8 +19,9 @@ use serde_json::{Value, json};
 
 use super::file;
 use crate::common::{
-    AgentSetup, CLUSTER, Namespace, Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed,
-    TrafficPeer, VtepAnnotation, run_ok, script, wait_for, write_key,
+    AgentSetup, CLUSTER, Flows, Namespace, Node, PYTHON, Pod, Process, Server, TestAgent,
+    TestAttachMode, Testbed, Transport, VtepAnnotation, run_ok, script, socket_address, wait_for,
+    write_key,
 };
 
 /// How long to wait until a command's reply contains all expected fields.
@@ -71,8 +72,8 @@ mode = "optional"
 
 pub(super) struct Topology {
     // Dropped in this order.
-    /// Clients and servers in the pods `web`, `db` and `far`.
-    talkers: [TrafficPeer; 3],
+    /// The pods `web`, `db` and `far`, and their servers.
+    pods: [(Namespace, Server); 3],
     /// A pod on node 1 whose packets are dropped because their source address is spoofed.
     spoofer: Namespace,
     _ingress: Process,
@@ -140,7 +141,8 @@ impl Topology {
         let topology = Self {
             spoofer,
             _ingress: Process::start(ingress),
-            talkers: named.map(|(pod, _)| pod.namespace.traffic_peer(&[8080])),
+            pods: named
+                .map(|(pod, name)| (pod.namespace.clone(), pod.namespace.serve(name, &[8080]))),
             agents,
             _api_server: api_server,
             nodes,
@@ -170,19 +172,23 @@ impl Topology {
     }
 
     /// Sends a spoofed packet, and opens allowed, denied and audited connections.
-    pub(super) fn send_traffic(&mut self) {
+    pub(super) fn send_traffic(&self) {
         let mut ping = self.spoofer.command("ping");
         ping.args("-c 1 -W 0.01 -I 10.244.1.77 10.244.2.2".split(' '));
         ping.output().expect("ping runs");
-        let targets = [
-            "tcp,10.244.2.2,8080 tcp,10.244.1.3,8080 tcp,10.244.1.3,81 tcp,10.244.1.3,22",
-            "tcp,10.244.1.2,8080",
-            "tcp,10.244.1.2,8080 tcp,10.244.1.3,8080",
+        let (web, db, far) = ("10.244.1.2", "10.244.1.3", "10.244.2.2");
+        let targets: [&[_]; 3] = [
+            &[(far, 8080), (db, 8080), (db, 81), (db, 22)],
+            &[(web, 8080)],
+            &[(web, 8080), (db, 8080)],
         ];
-        for (talker, targets) in self.talkers.iter_mut().zip(targets) {
-            talker.request(&format!("open 1 0.05 {targets}"));
-            talker.request("close");
+        let mut flows = Flows::default();
+        for ((from, _), targets) in self.pods.iter().zip(targets) {
+            for &(ip, port) in targets {
+                flows.open(from, Transport::Tcp, socket_address(ip, port));
+            }
         }
+        flows.exchange(Duration::from_millis(50), Duration::ZERO);
     }
 
     /// Builds a `viaduct` command that runs in node 1's namespace, with the testbed's directory as

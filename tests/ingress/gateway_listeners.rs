@@ -6,7 +6,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 
 use crate::common::edge::{gateway, route, service};
-use crate::common::{IngressSite, PYTHON, Process, run_ok, script, wait_for};
+use crate::common::{Fragments, IngressSite, Process, run_ok, socket_address, wait_for};
 
 #[test]
 fn listener_set_adds_listeners_to_gateway() {
@@ -138,13 +138,8 @@ fn udp_routes_forward_datagrams_and_limit_sessions() {
     let site = IngressSite::new(&["127.0.0.2"], &objects.concat(), "max_connections = 1000");
     site.bed
         .manifest("echo.yaml", &udp_service("echo", "127.0.0.3"));
-    let udp = |arguments: &[&str]| {
-        let mut command = site.namespace.command(PYTHON);
-        command.arg(script("udp.py")).args(arguments);
-        command
-    };
-    let mut echo = Process::start(udp(&["echo", "127.0.0.3", "9000"]));
-    assert_eq!(echo.line(), "ready");
+    let (namespace, whole) = (&site.namespace, Fragments::Forbidden);
+    let _echo = namespace.udp_echo_server(socket_address("127.0.0.3", 9000), whole);
     let _named = [
         ("one", "127.0.0.4"),
         ("two", "127.0.0.5"),
@@ -163,23 +158,32 @@ fn udp_routes_forward_datagrams_and_limit_sessions() {
     });
     // Replies must come from the address that was queried. These clients accept no other source.
     for address in ["127.0.0.77", "::1"] {
-        let output = run_ok(&mut udp(&[
-            "ask", address, "5300", "0", "1", "1400", "9000", "65000",
-        ]));
-        let result: Value = serde_json::from_str(&output).expect("JSON");
-        assert_eq!(result["answered"], 5, "{address}: {result}");
+        let sizes = [0, 1, 1400, 9000, 65_000];
+        let stats = namespace.udp_echo(socket_address(address, 5300), &sizes, whole);
+        assert_eq!(stats.answered, 5, "{address}: {stats:?}");
     }
     let web = site.server("any.example", "http://127.0.0.1:5300/", &[]);
     assert_eq!(web, "127.0.0.2");
     // Sessions with a single request, as in DNS, are evicted for new clients. The port has 125
     // slots.
-    let clients = |count: &str, requests: &str| {
-        run_ok(&mut udp(&["clients", "127.0.0.1", "5300", count, requests])).trim() == count
+    let serves_400_clients = |requests: usize| {
+        let client = |_| {
+            let socket = namespace.udp_client(socket_address("127.0.0.1", 5300), whole);
+            let exchange = |_| {
+                socket
+                    .send(b"x")
+                    .and_then(|_| socket.recv(&mut [0]))
+                    .is_ok()
+            };
+            // The socket stays open, so that no later client gets its port.
+            (0..requests).all(exchange).then_some(socket)
+        };
+        (0..400).map(client).collect::<Option<Vec<_>>>().is_some()
     };
-    assert!(clients("400", "1"));
+    assert!(serves_400_clients(1));
     // Clients that keep sending after a reply keep their slots. A full port does not affect other
     // ports.
-    assert!(!clients("400", "2"));
+    assert!(!serves_400_clients(2));
     let metrics = site.metrics();
     assert!(!metrics.contains("viaduct_ingress_lost_datagrams_total 0\n"));
     assert_eq!(responding_backend(&site, 5300), "");

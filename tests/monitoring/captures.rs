@@ -10,7 +10,9 @@ use std::time::Duration;
 use serde_json::Value;
 use viaduct_api::flows::{Datapath, FlowVerdict, Flows, PacketRecord, WatchEvent};
 
-use crate::common::{Namespace, Pod, Process, TestAttachMode, Topology, decode, run_ok, wait_for};
+use crate::common::{
+    Namespace, Pod, Process, Receivers, TestAttachMode, Topology, decode, run_ok, wait_for,
+};
 
 /// Returns tshark's `fields` for every packet in a capture. Panics if the file is truncated.
 fn read(file: &Path, fields: &[&str]) -> Vec<String> {
@@ -82,10 +84,7 @@ fn stalled_trace_reports_lost_packets() {
     let [web, _, far] = &shop.pods;
     let [agent, _] = &shop.agents;
     // The sink receives the datagrams, so nothing is sent back.
-    let _sink = far.namespace.spawn("socat -u UDP4-RECV:9 OPEN:/dev/null");
-    wait_for("the port", || {
-        !far.namespace.run("ss -Hlun sport = 9").is_empty()
-    });
+    let _sink = Receivers::new([&far.namespace]);
     let filters = "--pod shop/veth-web --peer shop/veth-far";
     let mut trace = agent.start_watch(&format!("trace --json {filters}"));
     let process = trace.id().to_string();

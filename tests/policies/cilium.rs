@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use serde_json::json;
 use viaduct_api::drops::DropVerdict;
@@ -12,8 +13,8 @@ use viaduct_kubernetes::{DesiredStatus, ObjectSource, WatchOptions, watch};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, why};
 
 use crate::common::{
-    Topology, TopologyBuilder, TrafficPeer, address_echo_server, probe_addresses, vtep_mac,
-    wait_for,
+    Flows, Namespace, Topology, TopologyBuilder, Transport, address_echo_server, probe_addresses,
+    socket_address, vtep_mac, wait_for,
 };
 
 /// The policies' subject and its peers: the name, the IPv4 address and the IPv6 address.
@@ -144,27 +145,25 @@ impl Probe {
             .split(' ')
             .any(|word| self.words.iter().any(|it| it == word))
     }
-
-    fn target(&self) -> String {
-        format!("{} {} {}", self.port.0, self.addresses[1], self.port.1)
-    }
 }
 
-/// Returns the probes that get replies.
-fn connect<'a>(peers: &mut [TrafficPeer], probes: &'a [Probe]) -> BTreeSet<&'a Probe> {
-    let of = |client| probes.iter().filter(move |it| it.client == client);
-    for (client, peer) in peers.iter_mut().enumerate() {
-        let targets: Vec<_> = of(client).map(|it| it.target().replace(' ', ",")).collect();
-        peer.send(&format!("open 1 0.4 {}", targets.join(" ")));
+/// Returns the probes that get two replies.
+fn connect<'a>(clients: &[Namespace], probes: &'a [Probe]) -> BTreeSet<&'a Probe> {
+    let mut flows = Flows::default();
+    for probe in probes {
+        let transport = match probe.port.0 {
+            Protocol::Tcp => Transport::Tcp,
+            _ => Transport::Udp,
+        };
+        let to = socket_address(probe.addresses[1], probe.port.1);
+        flows.open(&clients[probe.client], transport, to);
     }
-    let mut answered = BTreeSet::new();
-    for (client, peer) in peers.iter_mut().enumerate() {
-        peer.read_reply();
-        let replies = peer.request("ask 1");
-        answered.extend(of(client).filter(|it| replies[it.target()] == 1));
-        peer.request("close");
-    }
-    answered
+    let timeout = Duration::from_secs(1);
+    flows.exchange(Duration::from_millis(400), timeout);
+    let replies = probes.iter().zip(flows.exchange(Duration::ZERO, timeout));
+    replies
+        .filter_map(|(it, replied)| replied.then_some(it))
+        .collect()
 }
 
 /// Returns the probes that `why` allows.
@@ -203,19 +202,21 @@ fn check_table(direction: Direction, table: &str) {
     let pods = cluster.pods.iter().map(|it| &it.namespace);
     let nodes = cluster.nodes.iter().map(|it| &it.namespace);
     let hosts = pods.chain(nodes).chain([&cluster.outside]);
-    let mut peers: Vec<_> = hosts.map(|it| it.traffic_peer(&[80, 81])).collect();
+    let clients: Vec<_> = hosts.cloned().collect();
+    let _servers: Vec<_> = clients
+        .iter()
+        .map(|it| it.serve("host", &[80, 81]))
+        .collect();
     let probes = Probe::all(direction);
     let mut previous = probes.iter().collect();
-    wait_for("all connections", || {
-        connect(&mut peers, &probes) == previous
-    });
+    wait_for("all connections", || connect(&clients, &probes) == previous);
     for (words, rules) in table.lines().filter_map(|it| it.split_once('|')) {
         let expected: BTreeSet<_> = probes.iter().filter(|it| it.is_in(words)).collect();
         assert_ne!(expected, previous, "the change must be visible");
         cluster.bed.manifest("policy.yaml", &policy("", rules));
         assert_eq!(predict(&cluster, &probes), expected, "{rules}");
         wait_for(rules, || {
-            let wrong = &connect(&mut peers, &probes) ^ &expected;
+            let wrong = &connect(&clients, &probes) ^ &expected;
             println!("{wrong:?}");
             wrong.is_empty()
         });
@@ -389,9 +390,9 @@ fn check_snated_clients(keys: &str) {
         spec: {clusterIPs: [10.96.0.9, 'fd00:96::9'], type: NodePort, selector: {app: db}, \
         ports: [{port: 80, nodePort: 30080}]}}";
     cluster.bed.manifest("service.yaml", service);
-    let _server = cluster.pods[0].namespace.traffic_peer(&[80]);
+    let _server = cluster.pods[0].namespace.serve("db", &[80]);
     let [host, remote] = cluster.nodes.each_ref().map(|it| &it.namespace);
-    let mut peers = [host, remote, &cluster.outside].map(|it| it.traffic_peer(&[81]));
+    let clients = [host, remote, &cluster.outside].map(Namespace::clone);
     let mut probes = Vec::new();
     let paths = [("host", 0, 80), ("remote", 0, 80), ("world", 5, 30080)];
     for (client, (name, server, port)) in paths.into_iter().enumerate() {
@@ -432,12 +433,12 @@ fn check_snated_clients(keys: &str) {
             ip_block("cidr: 10.244.0.0/16, except: [10.244.2.0/32]"),
         ),
     ];
-    let mut check = |(words, manifest): &(&str, String)| {
+    let check = |(words, manifest): &(&str, String)| {
         let expected: BTreeSet<_> = probes.iter().filter(|it| it.is_in(words)).collect();
         cluster.bed.manifest("policy.yaml", manifest);
-        wait_for(manifest, || connect(&mut peers, &probes) == expected);
+        wait_for(manifest, || connect(&clients, &probes) == expected);
     };
-    cases.iter().for_each(&mut check);
+    cases.iter().for_each(check);
 
     // During a rollout, only the node that SNATs has the setting. Its annotation says so.
     let agent = &mut cluster.agents[0];

@@ -8,8 +8,8 @@ use viaduct_api::drops::DropVerdict;
 use viaduct_api::ports::PortState;
 
 use crate::common::{
-    PYTHON, Pod, Process, TestAttachMode, Testbed, Topology, TopologyBuilder, address_echo_server,
-    probe_addresses, reaches, wait_for,
+    PYTHON, Pod, Process, Stream, TestAttachMode, Testbed, Topology, TopologyBuilder,
+    address_echo_server, probe_addresses, reaches, wait_for,
 };
 
 const APPS: [&str; 4] = ["web", "db", "web", "other"];
@@ -277,7 +277,7 @@ fn denied_connections_stop_and_stay_blocked_without_an_agent() {
         "policy.yaml",
         &policy_manifest("db", "ingress: [{ports: [{port: 8080}]}]"),
     );
-    let arrived = || streams.each_ref().map(|it| it.arrived().first().copied());
+    let arrived = || streams.each_ref().map(Stream::arrived);
     let is_stalled = || {
         let before = arrived();
         // Longer than a stall of a receiver that still has data to read.
@@ -396,7 +396,7 @@ fn first_policy_stops_only_the_connections_it_denies() {
         "db",
         &format!("policyTypes: [Ingress, Egress], ingress: [{{from: {with}, {{port: 50051}}]}}], egress: [{{to: {with}]}}]"),
     );
-    let arrived = || denied.each_ref().map(|it| it.arrived().first().copied());
+    let arrived = || denied.each_ref().map(Stream::arrived);
     wait_for("denied connections to stall", || {
         let before = arrived();
         sleep(Duration::from_millis(500));

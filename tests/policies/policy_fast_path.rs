@@ -2,6 +2,7 @@
 //! connections that they opened, and one-way UDP. See `router/bpf/policy/policy.h`.
 
 mod fixture;
+mod sockets;
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,10 +10,11 @@ use std::time::{Duration, Instant};
 use viaduct_api::drops::DropVerdict;
 
 use self::fixture::{
-    Cluster, Connection, Direction, EXPIRY, IdleConnection, Path, Segment, conntrack,
-    isolating_policies,
+    Cluster, Direction, EXPIRY, IdleConnection, Path, Segment, conntrack, isolating_policies,
 };
-use crate::common::{TestAgent, wait_for};
+use self::sockets::{Connection, Received};
+use crate::common::Transport::{Tcp, Udp};
+use crate::common::{TestAgent, socket_address, wait_for};
 
 #[test]
 fn verdicts_forward_only_allowed_connections_with_and_without_agents() {
@@ -36,11 +38,11 @@ fn first_connections_bypass_conntrack(cluster: &Cluster) {
     // A starved agent counts as hung, and the kernel then evaluates the packets.
     wait_for("connections that the kernel never sees", || {
         let port = ports.next().expect("a port");
-        let connections = cluster.paths(port).map(|it| cluster.open("tcp", it));
+        let connections = cluster.paths(port).map(|it| cluster.sockets.open(Tcp, it));
         sleep(EXPIRY);
         for Connection { client, server, .. } in connections {
-            cluster.run(&format!("transfer {server} {client} 1"));
-            cluster.run(&format!("fin {client}"));
+            server.transfer(&client, 1);
+            client.fin();
         }
         let pattern = format!("port={port} ");
         cluster
@@ -55,7 +57,7 @@ fn only_the_syn_needs_the_kernel(cluster: &Cluster) {
     for (path, port) in cluster.paths(0).into_iter().zip(9001..) {
         let path = path.with_ports(0, port);
         let before = cluster.kernel_packets(&cluster.db);
-        cluster.run(&format!("requests {path} {CONNECTIONS}"));
+        cluster.sockets.requests(path, CONNECTIONS);
         let by_kernel = cluster.kernel_packets(&cluster.db) - before;
         assert_eq!(by_kernel / CONNECTIONS, 1, "{path}: {by_kernel} packets");
     }
@@ -65,7 +67,11 @@ fn only_the_syn_needs_the_kernel(cluster: &Cluster) {
 /// `round` uses its own fixed ports.
 fn verdicts_allow_nothing_else(cluster: &Cluster, round: u16) {
     for path in cluster.paths(9000) {
-        wait_for("an allowed SYN", || cluster.syn_arrives(path, 0.1));
+        wait_for("an allowed SYN", || {
+            cluster
+                .sockets
+                .syn_arrives(path, Duration::from_millis(100))
+        });
         let other_port = path.with_ports(0, 9100);
         let other_client = Path {
             client: &cluster.other[usize::from(path.client.n) - 1],
@@ -74,16 +80,16 @@ fn verdicts_allow_nothing_else(cluster: &Cluster, round: u16) {
         // This SYN has the addresses and ports of a reply.
         let from_server_port = path.reversed().with_ports(path.port, 61000);
         for denied in [other_port, other_client, from_server_port] {
-            cluster.run(&format!("requests {path} 1"));
+            cluster.sockets.requests(path, 1);
             cluster.assert_denied(denied);
         }
 
         // By their ports, these packets belong to a connection from `db` to `web`.
         let low_port = 900 + round;
         let Connection { client, server, .. } =
-            cluster.open("tcp", path.with_ports(low_port, 50000));
-        cluster.run(&format!("transfer {client} {server} 10"));
-        cluster.run(&format!("transfer {server} {client} 10"));
+            cluster.sockets.open(Tcp, path.with_ports(low_port, 50000));
+        client.transfer(&server, 10);
+        server.transfer(&client, 10);
         cluster.assert_denied(path.reversed().with_ports(0, low_port));
     }
 }
@@ -134,14 +140,14 @@ fn assert_kernel_takes_over(cluster: &Cluster, idle: &[IdleConnection<'_>]) {
         let [_, receiving_pod] = idle.direction.order(client, server);
         let [sender, receiver] = idle.ends();
         let before = cluster.kernel_packets(receiving_pod);
-        cluster.send_segment(idle);
-        let effect = cluster.query(&format!("receive {receiver} 60"));
+        idle.send_segment();
+        let effect = receiver.receive(Duration::from_secs(60));
         assert_eq!(effect, idle.segment.effect(), "{idle}");
         wait_for(&format!("the kernel to count {idle}"), || {
             cluster.kernel_packets(receiving_pod) > before
         });
         if !matches!(idle.segment, Segment::Rst) {
-            cluster.run(&format!("transfer {receiver} {sender} 1"));
+            receiver.transfer(sender, 1);
         }
     }
 }
@@ -173,16 +179,20 @@ fn stale_entry_does_not_block_a_syn(cluster: &Cluster) {
         let path = path.with_ports(61002, path.port);
         let options = "--state CLOSE_WAIT --status SEEN_REPLY --mark 0x80000000";
         insert_reversed_entry(cluster, path, options);
-        cluster.run(&format!("requests {path} 1"));
+        cluster.sockets.requests(path, 1);
     }
 }
 
 /// Other software keeps conntrack on while the table is missing, and creates such an entry.
 fn unmarked_entry_gets_its_direction(cluster: &Cluster, connections: [Connection<'_>; 4]) {
     for connection in connections {
-        let Connection { client, server, .. } = connection;
-        insert_reversed_entry(cluster, connection.path, "--state ESTABLISHED");
-        cluster.run(&format!("transfer {server} {client} 1"));
+        let Connection {
+            path,
+            client,
+            server,
+        } = connection;
+        insert_reversed_entry(cluster, path, "--state ESTABLISHED");
+        server.transfer(&client, 1);
     }
 }
 
@@ -195,12 +205,13 @@ fn direct_connection_spares_a_dnated_one(cluster: &Cluster) {
          add rule ip proxy services ip daddr 10.96.0.1 dnat to {backend}"
     ));
     let dnated = direct.with_ports(61001, direct.port);
-    let service = dnated.to_string().replace(&backend, "10.96.0.1");
-    let ends = cluster.query(&format!("tcp {service}"));
-    let ends: Vec<_> = ends.split(' ').collect();
-    cluster.run(&format!("requests {direct} 2"));
-    cluster.syn_arrives(dnated, 0.3);
-    cluster.run(&format!("transfer {} {} 1", ends[1], ends[0]));
+    let service = socket_address("10.96.0.1", direct.port);
+    let Connection { client, server, .. } = cluster.sockets.open_via(Tcp, dnated, service);
+    cluster.sockets.requests(direct, 2);
+    cluster
+        .sockets
+        .syn_arrives(dnated, Duration::from_millis(300));
+    server.transfer(&client, 1);
 }
 
 fn path_mtu_discovery_works(cluster: &Cluster) {
@@ -210,13 +221,14 @@ fn path_mtu_discovery_works(cluster: &Cluster) {
     let node = &cluster.nodes[0].namespace;
     node.run(&format!("ip link set {interface} mtu 1280"));
     for (path, Connection { client, server, .. }) in paths.into_iter().zip(connections) {
-        cluster.run(&format!("requests {path} 1"));
-        cluster.run(&format!("send {client} 1350"));
+        cluster.sockets.requests(path, 1);
+        client.send(1350);
         wait_for(&format!("a large segment on {path}"), || {
-            cluster.run(&format!("requests {path} 1"));
-            cluster
-                .query(&format!("receive {server} 0.1"))
-                .ends_with(" bytes")
+            cluster.sockets.requests(path, 1);
+            matches!(
+                server.receive(Duration::from_millis(100)),
+                Received::Bytes(_)
+            )
         });
     }
 }
@@ -233,7 +245,7 @@ fn one_way_udp_is_offloaded(cluster: &Cluster) {
     // The larger reply is fragmented.
     let flows = [100, 4000].map(|reply_size| {
         let paths = cluster.paths(9000);
-        paths.map(|path| (cluster.open("udp", path), reply_size))
+        paths.map(|path| (cluster.sockets.open(Udp, path), reply_size))
     });
     let flows = flows.as_flattened();
     let counters = || {
@@ -243,7 +255,7 @@ fn one_way_udp_is_offloaded(cluster: &Cluster) {
     let (before, start, mut sent) = (counters(), Instant::now(), 0);
     wait_for("the verdicts to need renewal", || {
         for (Connection { client, server, .. }, _) in flows {
-            cluster.run(&format!("transfer {client} {server} {BATCH}"));
+            client.transfer(server, BATCH);
             sent += BATCH;
         }
         start.elapsed() > EXPIRY
@@ -255,10 +267,9 @@ fn one_way_udp_is_offloaded(cluster: &Cluster) {
         "of {sent}: {fast_path} by the fast path, {kernel} by the kernel"
     );
     for (flow, reply_size) in flows {
-        let (client, server) = (flow.client, flow.server);
-        cluster.run(&format!("send {server} {reply_size}"));
-        let reply = cluster.query(&format!("receive {client} 20"));
-        assert_eq!(reply, format!("{reply_size} bytes"), "{}", flow.path);
+        flow.server.send(*reply_size);
+        let reply = flow.client.receive(Duration::from_secs(20));
+        assert_eq!(reply, Received::Bytes(*reply_size), "{}", flow.path);
     }
 }
 
@@ -268,7 +279,7 @@ fn policy_change_stops_offloaded_traffic(cluster: &Cluster) {
         let idle = [Segment::Data, Segment::Fin].map(|segment| {
             Direction::ALL.map(|direction| cluster.idle_connection(path, segment, direction))
         });
-        (path, idle, cluster.open("udp", path))
+        (path, idle, cluster.sockets.open(Udp, path))
     });
     let policies = isolating_policies(&format!("{{port: {NEW_PORT}}}"));
     cluster.bed.manifest("policies.yaml", &policies);
@@ -276,30 +287,35 @@ fn policy_change_stops_offloaded_traffic(cluster: &Cluster) {
         let newly_allowed = path.with_ports(0, NEW_PORT);
         wait_for("the new policies", || {
             // Keep the entries fresh, so that only their generation invalidates them.
-            cluster.syn_arrives(*path, 0.0);
-            cluster.run(&format!("send {} 1", udp.client));
-            cluster.query(&format!("receive {} 0", udp.server));
-            cluster.syn_arrives(newly_allowed, 0.05)
+            cluster.sockets.syn_arrives(*path, Duration::ZERO);
+            udp.client.send(1);
+            udp.server.receive(Duration::ZERO);
+            cluster
+                .sockets
+                .syn_arrives(newly_allowed, Duration::from_millis(50))
         });
         // The fast path accepts this verdict only once it has the new generation.
         cluster.open_on_fast_path(newly_allowed);
         for idle in idle.as_flattened() {
-            cluster.send_segment(idle);
+            idle.send_segment();
         }
-        cluster.run(&format!("send {} 2", udp.client));
+        udp.client.send(2);
         cluster.assert_denied(*path);
     }
     // TCP retransmits meanwhile.
     sleep(Duration::from_secs(1));
     for (path, idle, udp) in &traffic {
-        let receive = |end: u16| cluster.query(&format!("receive {end} 0"));
         for idle in idle.as_flattened() {
-            assert_eq!(receive(idle.ends()[1]), "nothing", "{idle}");
+            assert_eq!(
+                idle.ends()[1].receive(Duration::ZERO),
+                Received::Nothing,
+                "{idle}"
+            );
         }
         // Datagrams of one byte predate the change.
-        let mut datagrams = std::iter::repeat_with(|| receive(udp.server));
-        let late = datagrams.find(|it| it != "1 bytes");
-        assert_eq!(late.as_deref(), Some("nothing"), "UDP on {path}");
+        let mut datagrams = std::iter::repeat_with(|| udp.server.receive(Duration::ZERO));
+        let late = datagrams.find(|it| *it != Received::Bytes(1));
+        assert_eq!(late, Some(Received::Nothing), "UDP on {path}");
     }
 }
 
@@ -313,7 +329,7 @@ fn audit_counts_every_connection() {
     );
     let mut opened = 0;
     for path in cluster.paths(9000) {
-        cluster.run(&format!("requests {path} {CONNECTIONS}"));
+        cluster.sockets.requests(path, CONNECTIONS);
         opened += CONNECTIONS;
         // A retransmitted SYN counts again.
         wait_for(&format!("the audit to count all of {path}"), || {

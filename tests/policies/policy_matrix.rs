@@ -1,7 +1,7 @@
 //! Tests that real connections between nine pods match the compiled policies, on every datapath.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use viaduct_api::ports::{PortState, TrafficCounters};
@@ -9,8 +9,8 @@ use viaduct_ir::Protocol;
 use viaduct_policy::policies;
 
 use crate::common::{
-    AgentSetup, Node, Pod, TestAgent, TestAttachMode, Testbed, TrafficPeer, VtepAnnotation,
-    wait_for,
+    AgentSetup, Flows, Node, Pod, Server, TestAgent, TestAttachMode, Testbed, Transport,
+    VtepAnnotation, socket_address, wait_for,
 };
 use crate::policies::policy_engines::{allows, list};
 
@@ -19,7 +19,7 @@ struct PolicyMatrix {
     bed: Testbed,
     nodes: [Node; 2],
     pods: Vec<Pod>,
-    peers: Vec<TrafficPeer>,
+    _servers: Vec<Server>,
 }
 
 /// The network policies of `PolicyMatrix`, whose pods are in the namespaces `x`, `y` and `z`. The
@@ -69,9 +69,9 @@ impl PolicyMatrix {
         bed.manifest("objects.json", &list(objects));
         let objects = [1, 2].map(|n| bed.dual_stack_node(n, VtepAnnotation::Viaduct));
         bed.manifest("nodes.yaml", &objects.join("---\n"));
-        let peers = pods.iter().map(|it| it.namespace.traffic_peer(&[80, 81]));
+        let servers = pods.iter().map(|it| it.namespace.serve("pod", &[80, 81]));
         Self {
-            peers: peers.collect(),
+            _servers: servers.collect(),
             bed,
             nodes,
             pods,
@@ -112,36 +112,32 @@ impl PolicyMatrix {
         clients.collect()
     }
 
-    /// Makes every pod connect to all other pods and send ten rounds of requests. The result lists
-    /// each pod's connections that got replies.
-    fn probe_connections(&mut self) -> Vec<BTreeSet<String>> {
-        for (peer, own) in self.peers.iter_mut().zip(&self.pods) {
-            let mut command = "open 1 1".to_owned();
-            for other in self.pods.iter().filter(|it| it.interface != own.interface) {
-                for address in [other.v4(), other.v6()] {
-                    for port in [80, 81] {
-                        let _ = write!(command, " tcp,{address},{port} udp,{address},{port}");
+    /// Makes every pod connect to all other pods and send ten more rounds of requests. The result
+    /// lists each pod's connections that got a reply to the last.
+    fn probe_connections(&self) -> Vec<BTreeSet<String>> {
+        let (mut flows, mut names) = (Flows::default(), Vec::new());
+        for (index, own) in self.pods.iter().enumerate() {
+            let others = self.pods.iter().filter(|it| it.interface != own.interface);
+            for address in others.flat_map(|it| [it.v4(), it.v6()]) {
+                for port in [80, 81] {
+                    for (transport, protocol) in [(Transport::Tcp, "tcp"), (Transport::Udp, "udp")]
+                    {
+                        flows.open(&own.namespace, transport, socket_address(&address, port));
+                        names.push((index, format!("{protocol} {address} {port}")));
                     }
                 }
             }
-            peer.send(&command);
         }
-        let mut replies = BTreeMap::new();
-        for command in ["ask 5"; 10].into_iter().chain(["close"]) {
-            for (index, peer) in self.peers.iter_mut().enumerate() {
-                let reply = peer.read_reply();
-                replies.insert(index, reply);
-                peer.send(command);
-            }
+        let timeout = Duration::from_secs(5);
+        let mut replies = flows.exchange(Duration::from_secs(1), timeout);
+        for _ in 0..10 {
+            replies = flows.exchange(Duration::ZERO, timeout);
         }
-        for peer in &mut self.peers {
-            peer.read_reply();
+        let mut connections = vec![BTreeSet::new(); self.pods.len()];
+        for ((index, name), _) in names.into_iter().zip(replies).filter(|it| it.1) {
+            connections[index].insert(name);
         }
-        let all = replies.into_values().map(|it| match it {
-            Value::Object(all) => all.into_iter().map(|(name, _)| name).collect(),
-            other => panic!("{other}"),
-        });
-        all.collect()
+        connections
     }
 
     /// Returns the pods' packet counts, with one column per datapath: the fast path (eBPF
@@ -170,7 +166,7 @@ impl PolicyMatrix {
 /// test connects every pod to every other pod with real sockets.
 #[test]
 fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
-    let mut matrix = PolicyMatrix::new();
+    let matrix = PolicyMatrix::new();
     let wanted = matrix.expected_connections();
     let count: usize = wanted.iter().map(BTreeSet::len).sum();
     assert!((100..500).contains(&count), "{count} of 576 are allowed");

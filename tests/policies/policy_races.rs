@@ -2,15 +2,15 @@
 //! change datapath.
 
 use std::fmt::Write as _;
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::common::{
-    AgentSetup, Container, LONG_HEARTBEAT, Pod, Receivers, Runtime, Sender, TestAgent,
-    TestAttachMode, Topology, TopologyBuilder, plugin, socket_address, wait_for,
+    AgentSetup, Container, Flows, LONG_HEARTBEAT, Pod, Receivers, Runtime, Sender, TestAgent,
+    TestAttachMode, Topology, TopologyBuilder, Transport, plugin, socket_address, wait_for,
 };
 
 /// The kubelet's default limit of pods per node.
@@ -87,8 +87,8 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
     });
 }
 
-/// An allowed port and a denied port.
-const PORTS: [u16; 2] = [9100, 9101];
+/// The only port that the policy allows.
+const ALLOWED: u16 = 9100;
 
 /// Returns two counts of the packets received from a pod: one for the fast path and one for the
 /// workers.
@@ -103,46 +103,38 @@ fn rx_packets_by_datapath(agent: &TestAgent, pod: &Pod) -> [u64; 2] {
 fn verdicts_are_the_same_on_every_datapath() {
     let mut shop = Topology::shop(TestAttachMode::FastPath, "");
     let [web, db, far] = &shop.pods;
-    let [open, closed] = PORTS;
-    shop.isolate_db("", &format!("ingress: [{{ports: [{{port: {open}}}]}}]"));
-    let mut server = db.namespace.traffic_peer(&PORTS);
-    let clients = [web, far].map(|it| &it.namespace);
-    let (mut allowed_clients, mut denied_clients) = (
-        clients.map(|it| it.traffic_peer(&[])),
-        clients.map(|it| it.traffic_peer(&[])),
-    );
-    let to = [db.v4(), db.v6()];
-    let [v4, v6] = &to;
-    for client in &mut allowed_clients {
-        assert_eq!(
-            client.request(&format!("open 400 20 tcp,{v4},{open} tcp,{v6},{open}")),
-            800
-        );
-    }
+    shop.isolate_db("", &format!("ingress: [{{ports: [{{port: {ALLOWED}}}]}}]"));
+    let _server = db.namespace.serve("db", &[ALLOWED]);
+    let receivers = Receivers::new([&db.namespace]);
+    let listener = db
+        .namespace
+        .enter(|| TcpListener::bind(("::", Receivers::PORT)));
+    let listener = listener.expect("a free port");
+    listener.set_nonblocking(true).expect("a socket");
+    let open = |flows: &mut Flows, count, transport, port| {
+        for (client, ip) in [web, far]
+            .iter()
+            .flat_map(|it| [(it, db.v4()), (it, db.v6())])
+        {
+            (0..count)
+                .for_each(|_| flows.open(&client.namespace, transport, socket_address(&ip, port)));
+        }
+    };
+    let [mut allowed, mut denied] = [Flows::default(), Flows::default()];
+    open(&mut allowed, 400, Transport::Tcp, ALLOWED);
     let mut assert_verdicts = |when: &str| {
         // These attempts run alongside earlier ones that are still retrying.
-        for client in &mut denied_clients {
-            client.send(&format!("open 10 0 tcp,{v4},{closed} tcp,{v6},{closed} udp,{v4},{closed} udp,{v6},{closed} udp,{v4},{closed}"));
-        }
+        open(&mut denied, 10, Transport::Tcp, Receivers::PORT);
+        open(&mut denied, 15, Transport::Udp, Receivers::PORT);
         for _ in 0..2 {
-            for client in &mut allowed_clients {
-                client.send("ask 60");
-            }
-            for client in &mut allowed_clients {
-                let replies = client.read_reply();
-                let wanted = to
-                    .each_ref()
-                    .map(|it| (format!("tcp {it} {open}"), json!(400)));
-                assert_eq!(replies, Value::from_iter(wanted), "{when}");
-            }
+            denied.exchange(Duration::ZERO, Duration::ZERO);
+            let replies = allowed.exchange(Duration::from_secs(20), Duration::from_secs(60));
+            assert_eq!(replies.iter().filter(|it| **it).count(), 1600, "{when}");
         }
-        for client in &mut denied_clients {
-            assert_eq!(client.read_reply(), 0, "{when}");
-            assert_eq!(client.request("ask 0"), json!({}), "{when}");
-        }
-        let received = server.request("heard");
-        assert!(received[closed.to_string()].is_null(), "{when}: {received}");
+        assert_eq!(receivers.reached(), 0, "a denied datagram arrived {when}");
+        assert!(listener.accept().is_err(), "a denied connection {when}");
     };
+    assert_verdicts("at first");
     let [here, there] = &mut shop.agents;
     let before = rx_packets_by_datapath(there, far);
     assert_verdicts("on the fast path");

@@ -65,7 +65,8 @@ impl Client {
 fn cluster() -> Topology<3> {
     TestAttachMode::need_default();
     let cluster = Topology::nat(&format!("{SERVICES}{KEY}"));
-    let servers = cluster.start_backends(|pod, name| python(pod, &["serve", name]));
+    let servers = cluster
+        .start_backends(|pod, name| pod.start_script("node_ports.py", &format!("serve {name}")));
     cluster.use_backends(&[&cluster.pods[2]]);
     cluster.with_servers(servers)
 }

@@ -8,9 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use crate::common::{
-    AgentSetup, Flow, Namespace, Node, PYTHON, Pod, SMALL, Server, TestAgent, TestAttachMode,
-    Testbed, Transport, address_echo_server, expected_source, observed_source, script,
-    socket_address, vtep_mac, wait_for,
+    AgentSetup, Flow, Fragments, Namespace, Node, Pod, SMALL, Server, TestAgent, TestAttachMode,
+    Testbed, Transport, address_echo_server, expected_source, observed_source, socket_address,
+    vtep_mac, wait_for,
 };
 
 struct DnatCluster {
@@ -370,15 +370,12 @@ fn service_datagrams_of_any_size_get_replies(cluster: &DnatCluster, services: &[
         (app, app.v4()),
         (app, app.v6()),
     ]) {
-        let udp = script("udp.py");
-        let mut server = pod
-            .namespace
-            .spawn(&format!("{PYTHON} {udp} echo-cut {address} 8080"));
-        assert_eq!(server.line(), "ready");
-        let output = web.namespace.run(&format!(
-            "{PYTHON} {udp} ask-cut {service} 80 4000 1 512 1400 9000 20000 100"
-        ));
-        assert!(output.contains("\"answered\": 7"), "{service}: {output}");
+        let _server =
+            (pod.namespace).udp_echo_server(socket_address(&address, 8080), Fragments::Allowed);
+        let sizes = [4000, 1, 512, 1400, 9000, 20_000, 100];
+        let stats =
+            (web.namespace).udp_echo(socket_address(service, 80), &sizes, Fragments::Allowed);
+        assert_eq!(stats.answered, 7, "{service}: {stats:?}");
     }
 }
 

@@ -1,9 +1,21 @@
 //! Tests NAT offload for long-lived Service connections. The fast path rewrites their packets, but
 //! conntrack and the firewall still decide whether a connection continues.
 
-use crate::common::nat_cluster::{NODE, SERVICE, SERVICES, drop_forwarded, set_endpoints};
-use crate::common::{Namespace, PYTHON, Process, TestAttachMode, Topology, script, wait_for};
+use std::io::{ErrorKind, Read, Write};
+use std::net::Shutdown;
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
+use socket2::Socket;
+
+use crate::common::nat_cluster::{NODE, SERVICE, SERVICES, drop_forwarded, set_endpoints};
+use crate::common::{
+    Background, Flow, Namespace, SMALL, Server, TestAttachMode, Topology, Transport, is_timeout,
+    serve_connection, socket_address, wait_for,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The Service's NodePort for each protocol.
 const PORTS: [(&str, u16); 2] = [("tcp", 30080), ("udp", 30081)];
 /// Enough bytes of traffic for a connection to be offloaded to the fast path.
@@ -13,7 +25,7 @@ const BULK_BYTES: u64 = 40_000_000;
 /// Builds a cluster with echo servers. `keys` are the agents' lines in `[kubernetes]`.
 fn echo_cluster(keys: &str) -> Topology<3> {
     let cluster = Topology::nat(keys);
-    let servers = cluster.start_backends(|pod, _| python(pod, "serve 8080"));
+    let servers = cluster.start_backends(|pod, name| pod.serve(name, &[8080]));
     cluster.with_servers(servers)
 }
 
@@ -57,79 +69,123 @@ impl Topology<3> {
     }
 }
 
-fn python(at: &Namespace, args: &str) -> Process {
-    let mut command = at.command(PYTHON);
-    command.arg(script("echo.py")).args(args.split(' '));
-    Process::start_with_input(command)
+/// A client whose requests and replies have equal lengths.
+struct EchoClient {
+    steady: Option<Background>,
+    flow: Arc<Mutex<Flow>>,
+    transport: Transport,
 }
-
-struct EchoClient(Process);
 
 impl EchoClient {
     fn new(from: &Namespace, at: (&str, u16), to: &str) -> Self {
-        Self::with_source_port(0, from, at, to)
-    }
-
-    /// Connects from `source_port`, and retries until that succeeds.
-    fn with_source_port(
-        source_port: u16,
-        from: &Namespace,
-        (protocol, port): (&str, u16),
-        to: &str,
-    ) -> Self {
         let mut client = None;
-        wait_for(&format!("{protocol} to {to}"), || {
-            let mut process = python(from, &format!("{protocol} {to} {port} {source_port}"));
-            let ready = process.line() == "ready";
-            client = ready.then_some(Self(process));
-            ready
+        wait_for(&format!("{at:?} at {to}"), || {
+            client = Self::connect(0, from, at, to);
+            client.is_some()
         });
-        client.expect("it is ready")
+        client.expect("a connection")
     }
 
-    /// Sends a command to the client and returns its reply. Skips the progress counts that the
-    /// client prints during a continuous exchange.
-    fn command(&mut self, line: &str) -> String {
-        self.0.write(&format!("{line}\n"));
-        loop {
-            let reply = self.0.line();
-            if reply.is_empty() || reply.parse::<u64>().is_err() {
-                return reply;
+    /// Returns a client from `source_port`, if its first request gets a reply.
+    fn connect(source_port: u16, from: &Namespace, at: (&str, u16), to: &str) -> Option<Self> {
+        let transport = if at.0 == "tcp" {
+            Transport::Tcp
+        } else {
+            Transport::Udp
+        };
+        let mut flow = (from.flow(transport, socket_address(to, at.1), source_port)).ok()?;
+        flow.exchange([SMALL; 2], TIMEOUT).ok()?;
+        Some(Self {
+            steady: None,
+            flow: Arc::new(Mutex::new(flow)),
+            transport,
+        })
+    }
+
+    /// Ends the steady exchange, and returns the flow.
+    fn flow(&mut self) -> MutexGuard<'_, Flow> {
+        self.steady = None;
+        self.flow.lock().expect("no panic")
+    }
+
+    /// Keeps exchanging small messages, however long a reply takes.
+    fn begin_steady(&mut self) {
+        let (flow, mut is_waiting) = (Arc::clone(&self.flow), false);
+        self.steady = None;
+        self.steady = Some(Background::repeat(move || {
+            sleep(Duration::from_millis(2));
+            let mut flow = flow.lock().expect("no panic");
+            if !is_waiting {
+                flow.send([500; 2], TIMEOUT)?;
+            }
+            is_waiting = true;
+            flow.receive(Duration::from_millis(20))?;
+            is_waiting = false;
+            Ok(())
+        }));
+    }
+
+    /// Waits until the steady exchange has made progress for 1.5 seconds. If `progressing` is
+    /// false, waits until it has stalled for 1.5 seconds.
+    fn await_progress(&self, progressing: bool, why: &str) {
+        let received = || self.flow.lock().expect("no panic").received;
+        wait_for(why, || {
+            (0..15).all(|_| {
+                let before = received();
+                sleep(Duration::from_millis(100));
+                (received() > before) == progressing
+            })
+        });
+    }
+
+    /// Exchanges `count` bytes over TCP or `count` datagrams over UDP. Returns the bytes received.
+    fn send(&mut self, count: u64) -> u64 {
+        let (transport, count) = (self.transport, usize::try_from(count).expect("a count"));
+        let mut flow = self.flow();
+        let bytes = match transport {
+            Transport::Tcp => exchange_bytes(&mut flow, count),
+            Transport::Udp => exchange_datagrams(&mut flow, count),
+        };
+        bytes as u64
+    }
+
+    /// Like [`send`](Self::send), but also returns the elapsed milliseconds.
+    fn send_timed(&mut self, count: u64) -> (u64, u128) {
+        let start = Instant::now();
+        (self.send(count), start.elapsed().as_millis())
+    }
+}
+
+fn exchange_bytes(flow: &mut Flow, count: usize) -> usize {
+    const MESSAGE: usize = 1_000_000;
+    for start in (0..count).step_by(MESSAGE) {
+        let lengths = [MESSAGE.min(count - start); 2];
+        flow.exchange(lengths, TIMEOUT).expect("a reply");
+    }
+    count
+}
+
+/// Sends datagrams of many sizes, 32 at a time. Up to a tenth of the bytes may be lost.
+fn exchange_datagrams(flow: &mut Flow, count: usize) -> usize {
+    let sizes: Vec<_> = (0..count).map(|n| SMALL + n * 37 % 1170).collect();
+    let (before, tolerated, mut sent) = (flow.received, sizes.iter().sum::<usize>() / 10, 0);
+    for window in sizes.chunks(32) {
+        for size in window {
+            flow.send([*size; 2], TIMEOUT).expect("a sent datagram");
+            sent += size;
+        }
+        // Beyond the tolerated loss, wait for a stalled server or worker.
+        for timeout in [200, 10_000].map(Duration::from_millis) {
+            match flow.receive(timeout) {
+                Err(error) if !is_timeout(&error) => panic!("{error}"),
+                Err(_) if sent > flow.received - before + tolerated => {}
+                _ => break,
             }
         }
+        let received = flow.received - before;
+        assert!(sent <= received + tolerated, "{received} of {sent} bytes");
     }
-
-    fn begin_steady(&mut self) {
-        self.0.write("steady\n");
-    }
-
-    /// Waits until the client's continuous echo exchange has made progress for 1.5 seconds. If
-    /// `progressing` is false, waits until the exchange has stalled for 1.5 seconds.
-    fn await_progress(&mut self, progressing: bool, why: &str) {
-        let (mut last, mut times) = (None, 0);
-        wait_for(why, || {
-            let now = self.0.line().parse::<u64>().expect("a count");
-            let went = last.replace(now).is_some_and(|last| last < now);
-            times = if went == progressing { times + 1 } else { 0 };
-            times >= 15
-        });
-    }
-
-    /// Sends `count` bytes over TCP or `count` datagrams over UDP, and waits for the echo. Returns
-    /// the number of bytes exchanged.
-    fn send(&mut self, count: u64) -> u64 {
-        self.send_timed(count).0
-    }
-
-    /// Sends `count` bytes or datagrams and waits for the echo. Returns the bytes and the elapsed
-    /// milliseconds.
-    fn send_timed(&mut self, count: u64) -> (u64, u64) {
-        let reply = self.command(&format!("send {count}"));
-        let mut numbers = reply.split(' ').skip(1).map(str::parse);
-        let mut number = || numbers.next().and_then(Result::ok);
-        let both = number().zip(number());
-        both.unwrap_or_else(|| panic!("it ended: {reply}"))
-    }
+    flow.received - before
 }
 
 #[test]
@@ -204,22 +260,50 @@ fn long_lived_connections_are_offloaded() {
 #[test]
 fn offloaded_connections_close_normally() {
     let cluster = Topology::nat(SERVICES);
-    let mut servers = cluster.start_backends(|pod, _| python(pod, "serve 8080"));
+    let (report, ends) = mpsc::channel();
+    let _server = Server::tcp(&cluster.pods[1].namespace, 8080, move |client| {
+        report.send(serve_connection(&client, "near").map_err(|it| it.kind()))
+    });
     for address in NODE {
-        let mut client = EchoClient::with_source_port(40_000, &cluster.outside, PORTS[0], address);
-        for end in ["leave", "reset", "leave"] {
+        drop(EchoClient::new(&cluster.outside, PORTS[0], address));
+        ends.recv_timeout(TIMEOUT)
+            .expect("an end")
+            .expect_err("EOF");
+        for end in ["server", "reset", "server", "client"] {
+            let client = EchoClient::connect(40_000, &cluster.outside, PORTS[0], address);
+            let mut client = client.unwrap_or_else(|| panic!("{address}, before {end}"));
+            assert_eq!(client.send(WARMUP_BYTES), WARMUP_BYTES);
             if TestAttachMode::from_env().has_fast_path() {
                 cluster.await_offload(&mut client);
             }
-            let seen = if end == "reset" { "reset" } else { "end" };
-            assert_eq!(client.command(end), seen, "{address} {end}");
-            assert_eq!(servers[0].line(), seen, "{address} {end}");
-            assert_eq!(client.command("again"), "ready", "{address} {end}");
-            assert_eq!(client.send(WARMUP_BYTES), WARMUP_BYTES);
+            let expected = close(&client.flow().socket, end);
+            drop(client);
+            assert_eq!(
+                ends.recv_timeout(TIMEOUT),
+                Ok(Err(expected)),
+                "{address} {end}"
+            );
+            // The client's own kernel holds the port until the last ACK.
+            let closing = "ss -Htn state last-ack sport = 40000";
+            wait_for("the last ACK", || cluster.outside.run(closing).is_empty());
         }
-        assert_eq!(client.command("end"), "end");
-        assert_eq!(servers[0].line(), "end");
     }
+}
+
+/// Starts closing a connection from one `end`, or prepares a reset. Returns how the server's
+/// connection ends.
+fn close(mut socket: &Socket, end: &str) -> ErrorKind {
+    match end {
+        "reset" => {
+            socket.set_linger(Some(Duration::ZERO)).expect("a socket");
+            return ErrorKind::ConnectionReset;
+        }
+        // The server closes after an empty request.
+        "server" => socket.write_all(b"\n").expect("a connection"),
+        _ => socket.shutdown(Shutdown::Write).expect("a connection"),
+    }
+    assert_eq!(socket.read(&mut [0]).expect("a FIN"), 0, "{end}");
+    ErrorKind::UnexpectedEof
 }
 
 /// Checks that the firewall applies separately to each direction of an offloaded connection. If the

@@ -1,4 +1,4 @@
-//! A two-node cluster under policies, and connections whose segments a test sends one by one.
+//! A two-node cluster under policies, and the paths between its pods.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use viaduct_api::ports::PortState;
 
+use super::sockets::{Connection, End, Received, Sockets};
 use crate::common::{
-    Node, PYTHON, Pod, Process, TestAgent, TestAttachMode, Testbed, VtepAnnotation, script,
-    wait_for,
+    Node, Pod, TestAgent, TestAttachMode, Testbed, Transport, VtepAnnotation, wait_for,
 };
 
 /// A time after which an idle verdict has expired (`OFFLOAD_EXPIRY`).
@@ -18,7 +18,7 @@ pub(super) const EXPIRY: Duration = Duration::from_millis(3200);
 const ALLOWED_PORTS: &str =
     "{port: 9000, endPort: 9099}, {port: 50000}, {protocol: UDP, port: 9000}";
 
-/// A client, a server, an address family and ports. Displays as a `PATH` of `socket_pairs.py`.
+/// A client, a server, an address family and ports.
 #[derive(Clone, Copy)]
 pub(super) struct Path<'a> {
     pub(super) client: &'a Pod,
@@ -50,16 +50,11 @@ impl fmt::Display for Path<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [client, server] = [self.client, self.server].map(|pod| &pod.namespace.name);
         let (client_port, address, port) = (self.client_port, self.address(self.server), self.port);
-        write!(f, "{client} {client_port} {server} {address} {port}")
+        write!(
+            f,
+            "{client} port {client_port} to {server} ({address}) port {port}"
+        )
     }
-}
-
-/// A TCP connection or a UDP flow. `client` and `server` are sockets of `socket_pairs.py`.
-#[derive(Clone, Copy)]
-pub(super) struct Connection<'a> {
-    pub(super) path: Path<'a>,
-    pub(super) client: u16,
-    pub(super) server: u16,
 }
 
 /// One direction of a connection.
@@ -90,12 +85,12 @@ pub(super) enum Segment {
 }
 
 impl Segment {
-    /// Returns the result of the peer's `receive` command if the segment arrives.
-    pub(super) fn effect(self) -> &'static str {
+    /// Returns the result at the peer if the segment arrives.
+    pub(super) fn effect(self) -> Received {
         match self {
-            Self::Data => "1 bytes",
-            Self::Fin => "eof",
-            Self::Rst => "reset",
+            Self::Data => Received::Bytes(1),
+            Self::Fin => Received::Eof,
+            Self::Rst => Received::Reset,
         }
     }
 }
@@ -109,9 +104,18 @@ pub(super) struct IdleConnection<'a> {
 
 impl IdleConnection<'_> {
     /// Returns the sockets as `[sender, receiver]`.
-    pub(super) fn ends(&self) -> [u16; 2] {
-        self.direction
-            .order(self.connection.client, self.connection.server)
+    pub(super) fn ends(&self) -> [&End; 2] {
+        let Connection { client, server, .. } = &self.connection;
+        self.direction.order(client, server)
+    }
+
+    pub(super) fn send_segment(&self) {
+        let [sender, _] = self.ends();
+        match self.segment {
+            Segment::Data => sender.send(1),
+            Segment::Fin => sender.fin(),
+            Segment::Rst => sender.rst(),
+        }
     }
 }
 
@@ -125,7 +129,7 @@ impl fmt::Display for IdleConnection<'_> {
 /// Two nodes. The server `db` is on the first, and each node has a pod `web` and a pod `other`.
 pub(super) struct Cluster {
     // Field order is drop order: the agents log to the testbed's directory.
-    sockets: RefCell<Process>,
+    pub(super) sockets: Sockets,
     pub(super) agents: RefCell<[TestAgent; 2]>,
     pub(super) nodes: [Node; 2],
     pub(super) db: Pod,
@@ -158,10 +162,8 @@ impl Cluster {
             bed.service_agent_with(a, &[&db, &web[0], &other[0]], "policies = true\n"),
             bed.service_agent_with(b, &[&web[1], &other[1]], "policies = true\n"),
         ];
-        let mut python = db.namespace.command(PYTHON);
-        python.arg(script("socket_pairs.py"));
         let cluster = Self {
-            sockets: RefCell::new(Process::start_with_input(python)),
+            sockets: Sockets::default(),
             agents: RefCell::new(agents),
             nodes,
             db,
@@ -230,38 +232,12 @@ impl Cluster {
         })
     }
 
-    /// Runs a command of `socket_pairs.py`, and returns its result.
-    pub(super) fn query(&self, command: &str) -> String {
-        let mut sockets = self.sockets.borrow_mut();
-        sockets.write(&format!("{command}\n"));
-        sockets.line()
-    }
-
-    #[track_caller]
-    pub(super) fn run(&self, command: &str) {
-        assert_eq!(self.query(command), "ok", "{command}");
-    }
-
-    /// Opens a `tcp` connection or a `udp` flow.
-    pub(super) fn open<'a>(&self, protocol: &str, path: Path<'a>) -> Connection<'a> {
-        let reply = self.query(&format!("{protocol} {path}"));
-        let numbers: Vec<u16> = reply.split(' ').map_while(|it| it.parse().ok()).collect();
-        let [client, server, client_port] = numbers[..] else {
-            panic!("{protocol} {path}: {reply}");
-        };
-        Connection {
-            path: path.with_ports(client_port, path.port),
-            client,
-            server,
-        }
-    }
-
     /// Opens a TCP connection that has no conntrack entry on either node. Its verdict is fresh.
     pub(super) fn open_on_fast_path<'a>(&self, path: Path<'a>) -> Connection<'a> {
         let mut untracked = None;
         wait_for(&format!("the fast path to open {path}"), || {
-            self.run(&format!("requests {path} 1"));
-            let connection = self.open("tcp", path);
+            self.sockets.requests(path, 1);
+            let connection = self.sockets.open(Transport::Tcp, path);
             let port = format!("port={} ", connection.path.client_port);
             let is_untracked = self.nodes.iter().all(|it| conntrack(it, &port).is_empty());
             untracked = is_untracked.then_some(connection);
@@ -283,27 +259,10 @@ impl Cluster {
         }
     }
 
-    pub(super) fn send_segment(&self, idle: &IdleConnection<'_>) {
-        let [sender, _] = idle.ends();
-        self.run(&match idle.segment {
-            Segment::Data => format!("send {sender} 1"),
-            Segment::Fin => format!("fin {sender}"),
-            Segment::Rst => format!("rst {sender}"),
-        });
-    }
-
-    /// Returns whether a SYN reaches the server. Only a positive result is conclusive under load.
-    pub(super) fn syn_arrives(&self, path: Path<'_>, seconds: f32) -> bool {
-        match self.query(&format!("syn {path} {seconds}")).as_str() {
-            "arrived" => true,
-            "nothing" => false,
-            error => panic!("{path}: {error}"),
-        }
-    }
-
     #[track_caller]
     pub(super) fn assert_denied(&self, path: Path<'_>) {
-        assert!(!self.syn_arrives(path, 0.1), "a SYN arrived on {path}");
+        let arrives = self.sockets.syn_arrives(path, Duration::from_millis(100));
+        assert!(!arrives, "a SYN arrived on {path}");
     }
 
     /// Returns the number of packets that the kernel has delivered to a pod. The fast path bypasses

@@ -2,27 +2,27 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::mpsc::{self, TryRecvError};
-use std::thread::{self, sleep};
+use std::thread::sleep;
 use std::time::Duration;
 
-use super::peer::{WILDCARDS, bind};
-use super::{Namespace, Transport, socket_address};
+use super::sockets::WILDCARDS;
+use super::{Background, Transport, bind, socket_address};
+use crate::common::{Namespace, Pod};
 
-const PORT: u16 = 9000;
-
-fn receiver(address: SocketAddr) -> UdpSocket {
-    let socket = bind(Transport::Udp, address).expect("a free port");
+fn receiver(at: &Namespace, address: SocketAddr) -> UdpSocket {
+    let socket = bind(at, Transport::Udp, address).expect("a free port");
     socket.set_nonblocking(true).expect("a socket");
     socket.into()
 }
 
-/// A socket on port 9000 for each family in several namespaces.
+/// A socket on [`Receivers::PORT`] for each family in several namespaces.
 pub struct Receivers(Vec<UdpSocket>);
 
 impl Receivers {
+    pub const PORT: u16 = 9000;
+
     pub fn new<'a>(namespaces: impl IntoIterator<Item = &'a Namespace>) -> Self {
-        let open = |at: &Namespace| at.enter(|| WILDCARDS.map(|ip| receiver((ip, PORT).into())));
+        let open = |at: &Namespace| WILDCARDS.map(|ip| receiver(at, (ip, Self::PORT).into()));
         Self(namespaces.into_iter().flat_map(open).collect())
     }
 
@@ -34,36 +34,51 @@ impl Receivers {
 
 /// A thread that sends to [`Receivers`] until this value is dropped.
 pub struct Sender {
-    _running: mpsc::Sender<()>,
+    _thread: Background,
 }
 
 impl Sender {
     /// Sends 50 datagrams a second to each address.
     pub fn paced(from: &Namespace, to: &[impl AsRef<str>]) -> Self {
-        Self::start(from, to, Duration::from_millis(20))
+        Self::start(from, to, b"x", Duration::from_millis(20))
     }
 
-    /// Sends as fast as possible.
+    /// Sends 64-byte datagrams as fast as possible.
     pub fn flood(from: &Namespace, to: &[impl AsRef<str>]) -> Self {
-        Self::start(from, to, Duration::ZERO)
+        Self::start(from, to, &[0; 64], Duration::ZERO)
     }
 
-    fn start(from: &Namespace, to: &[impl AsRef<str>], pause: Duration) -> Self {
+    fn start(
+        from: &Namespace,
+        to: &[impl AsRef<str>],
+        payload: &'static [u8],
+        pause: Duration,
+    ) -> Self {
         // Linux accepts IPv4 destinations on a dual-stack socket.
         let socket = from.enter(|| UdpSocket::bind("[::]:0").expect("a socket"));
-        let to = to.iter().map(|it| socket_address(it.as_ref(), PORT));
+        let to = to
+            .iter()
+            .map(|it| socket_address(it.as_ref(), Receivers::PORT));
         let targets: Vec<_> = to.collect();
-        let (running, owner) = mpsc::channel();
-        thread::spawn(move || {
-            while owner.try_recv() == Err(TryRecvError::Empty) {
-                for target in &targets {
-                    // The address may not exist yet.
-                    let _ = socket.send_to(b"x", target);
-                }
-                sleep(pause);
+        (socket.set_write_timeout(Background::TIMEOUT)).expect("a socket");
+        let send = move || {
+            for target in &targets {
+                // The address may not exist yet.
+                let _ = socket.send_to(payload, target);
             }
-        });
-        Self { _running: running }
+            sleep(pause);
+            Ok(())
+        };
+        Self {
+            _thread: Background::repeat(send),
+        }
+    }
+}
+
+impl Pod {
+    /// Starts a [`Sender::flood`] to one address.
+    pub fn flood(&self, address: &str) -> Sender {
+        Sender::flood(&self.namespace, &[address])
     }
 }
 
@@ -80,7 +95,12 @@ impl Mesh {
         let sender = |ip: &IpAddr| UdpSocket::bind((*ip, 0)).expect("a local address");
         at.enter(|| Self {
             senders: own.iter().map(sender).collect(),
-            receivers: own.iter().copied().flat_map(ends).map(receiver).collect(),
+            receivers: own
+                .iter()
+                .copied()
+                .flat_map(ends)
+                .map(|it| receiver(at, it))
+                .collect(),
             targets: others.iter().copied().flat_map(ends).collect(),
         })
     }

@@ -1,12 +1,12 @@
 //! TCP servers that reply with their own address and the client's, to reveal DNAT and SNAT.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::thread::{self, sleep};
+use std::net::{Shutdown, TcpStream};
+use std::thread::sleep;
 use std::time::Duration;
 
-use super::peer::{WILDCARDS, bind};
-use super::{Namespace, Node, Pod, Server, Transport, socket_address};
+use super::{Server, socket_address};
+use crate::common::{Namespace, Node, Pod};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -14,18 +14,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Starts IPv4 and IPv6 servers on TCP port 8080 that reply with the connection's local and peer
 /// addresses.
 pub fn address_echo_server(at: &Namespace) -> Server {
-    let servers = WILDCARDS.map(|ip| {
-        let socket = at.enter(|| bind(Transport::Tcp, (ip, 8080).into()).expect("a free port"));
-        socket.listen(128).expect("a listener");
-        let listener = TcpListener::from(socket.try_clone().expect("a descriptor"));
-        let accept = thread::spawn(move || {
-            for client in listener.incoming().map_while(Result::ok) {
-                thread::spawn(|| reply(client));
-            }
-        });
-        (socket, accept)
-    });
-    Server(servers.into())
+    Server::tcp(at, 8080, reply)
 }
 
 fn reply(mut client: TcpStream) -> io::Result<u64> {
