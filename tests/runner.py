@@ -17,7 +17,6 @@ import multiprocessing.connection
 import os
 import pickle
 import re
-import resource
 import shlex
 import signal
 import subprocess
@@ -583,9 +582,6 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     # Unwind on SIGTERM too, so that running tests are killed.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    # A test can hold both ends of thousands of connections.
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(most_files, 65536), most_files))
     if sys.argv[1:] == ["--worker"]:
         return sudo_worker()
     given = arguments()

@@ -305,8 +305,7 @@ fn assert_no_frame_leak(times: u32) {
     let (free, all) = frames(&ra);
     make_interfaces(&a);
     for _ in 0..times {
-        // Each batch gets a new stream. A stream lasts two minutes, and 100 ports take 30 seconds
-        // on a slow machine.
+        // Each batch gets a new stream, because a stream's lifetime is limited.
         let stream = web.udp_stream(&far, &far.v4(), 5005, 1_000);
         let lost = stream.lost();
         churn(&ra, 100 / PORTS_PER_ROUND);

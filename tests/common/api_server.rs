@@ -22,16 +22,19 @@ impl ApiServer {
         assert_eq!(self.process.line(), "done", "{objects}");
     }
 
+    /// Returns the Events so far, in their order.
+    pub fn events(&self) -> Vec<Value> {
+        let text = fs::read_to_string(&self.events).expect("a file");
+        // The last line may be incomplete.
+        text.lines()
+            .map_while(|it| serde_json::from_str(it).ok())
+            .collect()
+    }
+
     /// Waits for the first Event that is `wanted`.
     pub fn await_event(&self, wanted: impl Fn(&Value) -> bool) -> Value {
-        let mut event = None;
-        wait_for("an Event", || {
-            let text = fs::read_to_string(&self.events).expect("a file");
-            let mut events = text.lines().filter_map(|it| serde_json::from_str(it).ok());
-            event = events.find(&wanted);
-            event.is_some()
-        });
-        event.expect("an Event")
+        wait_for("an Event", || self.events().iter().any(&wanted));
+        self.events().into_iter().find(wanted).expect("an Event")
     }
 }
 

@@ -53,7 +53,9 @@ class MockApi:
     sends_bookmarks = False
     version = 1
 
-    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None = None, objects: Json | None = None) -> None:
+    def __init__(
+        self, address: tuple[str, int], tls: ssl.SSLContext | None = None, objects: Json | None = None
+    ) -> None:
         self.address, self.tls = address, tls
         self.objects: defaultdict[str, dict[str, Json]] = defaultdict(dict)
         self.events: deque[tuple[int, str, Json]] = deque(maxlen=1000)

@@ -2,11 +2,14 @@
 //! interface of one namespace.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::common::edge::{gateway, route, service};
-use crate::common::{Fragments, IngressSite, Process, run_ok, socket_address, wait_for};
+use crate::common::{
+    Fragments, IngressSite, Process, is_timeout, run_ok, socket_address, wait_for,
+};
 
 #[test]
 fn listener_set_adds_listeners_to_gateway() {
@@ -169,10 +172,11 @@ fn udp_routes_forward_datagrams_and_limit_sessions() {
     let serves_400_clients = |requests: usize| {
         let client = |_| {
             let socket = namespace.udp_client(socket_address("127.0.0.1", 5300), whole);
+            (socket.set_read_timeout(Some(Duration::from_secs(10)))).expect("a socket");
             let exchange = |_| {
-                socket
-                    .send(b"x")
-                    .and_then(|_| socket.recv(&mut [0]))
+                let result = socket.send(b"x").and_then(|_| socket.recv(&mut [0]));
+                result
+                    .inspect_err(|it| assert!(is_timeout(it), "{it}"))
                     .is_ok()
             };
             // The socket stays open, so that no later client gets its port.

@@ -194,7 +194,8 @@ fn problem_is_published_as_event_on_ingress() {
     });
     assert_eq!(event["regarding"], regarding, "{event}");
     assert!(event["note"].to_string().contains(AUTH), "{event}");
-    api.await_event(|it| it["note"].to_string().contains("resolves to a loopback"));
+    let second = api.await_event(|it| it["note"].to_string().contains("resolves to a loopback"));
+    assert_eq!(api.events()[..2], [event, second]);
 }
 
 #[test]

@@ -105,7 +105,6 @@ fn gso_packets_are_counted_by_segment() {
     let all = BYTES as u64;
     let mut found = Vec::new();
     wait_for("the whole connection", || {
-        // Earlier attempts may have failed before the server was listening.
         found = shop.agents[0].flows("--pod veth-web --peer veth-far");
         found.retain(|flow| flow.closed && flow.bytes > all);
         !found.is_empty()

@@ -147,7 +147,7 @@ impl Probe {
     }
 }
 
-/// Returns the probes that get two replies.
+/// Returns the probes whose second request gets a reply.
 fn connect<'a>(clients: &[Namespace], probes: &'a [Probe]) -> BTreeSet<&'a Probe> {
     let mut flows = Flows::default();
     for probe in probes {

@@ -2,15 +2,16 @@
 //! change datapath.
 
 use std::fmt::Write as _;
-use std::net::{TcpListener, UdpSocket};
+use std::net::UdpSocket;
 use std::thread::{self, sleep};
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::common::{
-    AgentSetup, Container, Flows, LONG_HEARTBEAT, Pod, Receivers, Runtime, Sender, TestAgent,
-    TestAttachMode, Topology, TopologyBuilder, Transport, plugin, socket_address, wait_for,
+    AgentSetup, Container, Flows, LONG_HEARTBEAT, Pod, Receivers, Runtime, Sender, Server,
+    TestAgent, TestAttachMode, Topology, TopologyBuilder, Transport, plugin, serve_connection,
+    socket_address, wait_for,
 };
 
 /// The kubelet's default limit of pods per node.
@@ -106,11 +107,9 @@ fn verdicts_are_the_same_on_every_datapath() {
     shop.isolate_db("", &format!("ingress: [{{ports: [{{port: {ALLOWED}}}]}}]"));
     let _server = db.namespace.serve("db", &[ALLOWED]);
     let receivers = Receivers::new([&db.namespace]);
-    let listener = db
-        .namespace
-        .enter(|| TcpListener::bind(("::", Receivers::PORT)));
-    let listener = listener.expect("a free port");
-    listener.set_nonblocking(true).expect("a socket");
+    let _listener = Server::tcp(&db.namespace, Receivers::PORT, |it| {
+        serve_connection(&it, "db")
+    });
     let open = |flows: &mut Flows, count, transport, port| {
         for (client, ip) in [web, far]
             .iter()
@@ -132,7 +131,7 @@ fn verdicts_are_the_same_on_every_datapath() {
             assert_eq!(replies.iter().filter(|it| **it).count(), 1600, "{when}");
         }
         assert_eq!(receivers.reached(), 0, "a denied datagram arrived {when}");
-        assert!(listener.accept().is_err(), "a denied connection {when}");
+        assert_eq!(denied.established(), 0, "denied connections {when}");
     };
     assert_verdicts("at first");
     let [here, there] = &mut shop.agents;

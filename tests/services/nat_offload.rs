@@ -94,6 +94,8 @@ impl EchoClient {
             Transport::Udp
         };
         let mut flow = (from.flow(transport, socket_address(to, at.1), source_port)).ok()?;
+        // The padding then has a prime period, so misplaced bytes do not match.
+        flow.tag = "abcdefghijklmnopqrstuvwxyz01".into();
         flow.exchange([SMALL; 2], TIMEOUT).ok()?;
         Some(Self {
             steady: None,
@@ -146,6 +148,7 @@ impl EchoClient {
             Transport::Tcp => exchange_bytes(&mut flow, count),
             Transport::Udp => exchange_datagrams(&mut flow, count),
         };
+        assert_eq!(flow.corrupted, 0, "corrupted messages");
         bytes as u64
     }
 

@@ -40,16 +40,20 @@ fn read_message(mut from: impl BufRead) -> io::Result<([String; 4], Vec<u8>)> {
     Ok(([number, length, first, second].map(str::to_owned), padding))
 }
 
-fn check_padding(received: &[u8], unit: &str) -> io::Result<()> {
-    let expected = unit.repeat(received.len() / unit.len() + 1);
-    let is_intact = expected.as_bytes().starts_with(received);
-    is_intact.then_some(()).ok_or(ErrorKind::InvalidData.into())
+fn is_intact(padding: &[u8], unit: &str) -> bool {
+    let expected = unit.repeat(padding.len() / unit.len() + 1);
+    expected.as_bytes().starts_with(padding)
 }
 
 /// Reads a request, and returns the reply to it.
 fn respond(request: impl BufRead, name: &str, client: SocketAddr) -> io::Result<Vec<u8>> {
     let ([number, _, length, tag], padding) = read_message(request)?;
-    check_padding(&padding, &format!("<q{tag}>"))?;
+    // The client reports a corrupted request, which must not look like a lost one.
+    let tag = if is_intact(&padding, &format!("<q{tag}>")) {
+        &tag
+    } else {
+        "corrupted"
+    };
     let length = length.parse().map_err(io::Error::other)?;
     let fields = format!("{name} {client}");
     Ok(message(&number, length, &fields, &format!("<r{tag}>")))
@@ -126,9 +130,13 @@ pub struct Flow {
     transport: Transport,
     /// The word in the padding of the flow's messages.
     pub tag: String,
-    /// The total length of the intact replies so far, late ones included.
+    /// The total length of the replies so far, without duplicates.
     pub received: usize,
+    /// The number of replies with the wrong padding.
+    pub corrupted: usize,
+    /// The numbers of the latest request and of the latest reply.
     number: u32,
+    answered: u32,
 }
 
 impl Flow {
@@ -149,7 +157,9 @@ impl Flow {
             transport,
             tag: "0".into(),
             received: 0,
+            corrupted: 0,
             number: 0,
+            answered: 0,
         })
     }
 
@@ -186,16 +196,24 @@ impl Flow {
         let mut replies = BufReader::with_capacity(1 << 16, &self.socket);
         loop {
             let ([number, length, server, source], padding) = read_message(&mut replies)?;
-            let checked = check_padding(&padding, &format!("<r{}>", self.tag));
-            if checked.is_ok() {
+            let number: u32 = number.parse().map_err(io::Error::other)?;
+            let is_intact = is_intact(&padding, &format!("<r{}>", self.tag));
+            self.corrupted += usize::from(!is_intact);
+            if number > self.answered {
+                self.answered = number;
                 self.received += length.parse::<usize>().map_err(io::Error::other)?;
             }
-            if number == self.number.to_string() {
-                checked?;
+            if number == self.number {
                 let source = source.parse().map_err(io::Error::other)?;
-                return Ok(Reply { server, source });
+                let reply = is_intact.then_some(Reply { server, source });
+                return reply.ok_or(ErrorKind::InvalidData.into());
             }
         }
+    }
+
+    /// Returns whether the TCP handshake has completed, or a reply has arrived.
+    pub fn is_established(&self) -> bool {
+        self.answered > 0 || self.transport == Transport::Tcp && self.socket.peer_addr().is_ok()
     }
 
     fn attempt(&mut self, lengths: [usize; 2], timeout: Duration) -> io::Result<Reply> {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{Flow, SMALL, Transport, is_timeout};
@@ -33,8 +34,16 @@ enum Step {
 }
 
 /// Flows to servers, of which any may be denied. No UDP request is retransmitted.
-#[derive(Default)]
 pub struct Flows(Vec<Option<Flow>>);
+
+impl Default for Flows {
+    /// Raises the limit on open files, because the process holds both ends of each connection.
+    fn default() -> Self {
+        let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
+        setrlimit(Resource::RLIMIT_NOFILE, hard.min(65_536), hard).expect("a higher limit");
+        Self(Vec::new())
+    }
+}
 
 impl Flows {
     /// Adds a flow. One that is refused at once stays without replies.
@@ -42,10 +51,19 @@ impl Flows {
         self.0.push(from.flow(transport, to, 0).ok());
     }
 
+    /// Counts the flows that are [established](Flow::is_established).
+    pub fn established(&self) -> usize {
+        self.0
+            .iter()
+            .flatten()
+            .filter(|it| it.is_established())
+            .count()
+    }
+
     /// Sends a small request on each flow, and returns which of them get a reply.
     ///
-    /// A flow that has had a reply before gets `timeout` for the next. The others are given up
-    /// after a `quiet` time without any progress.
+    /// An established flow has `timeout` for that. The others are given up after a `quiet` time
+    /// without any progress.
     pub fn exchange(&mut self, quiet: Duration, timeout: Duration) -> Vec<bool> {
         let mut steps = vec![Step::Unsent; self.0.len()];
         let mut pending: Vec<_> = (self.0.iter_mut().zip(&mut steps))
@@ -58,7 +76,7 @@ impl Flows {
                 pending.retain(|(_, step)| matches!(step, Step::Unsent | Step::Sent));
                 continue;
             }
-            let expects_reply = pending.iter().any(|(flow, _)| flow.received > 0);
+            let expects_reply = pending.iter().any(|(flow, _)| flow.is_established());
             if last_progress.elapsed() >= quiet && !(expects_reply && start.elapsed() < timeout) {
                 break;
             }

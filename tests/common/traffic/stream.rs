@@ -10,7 +10,7 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 use super::sockets::{listen, udp_receiver};
-use super::{Background, Transport, bind, socket_address, wildcard};
+use super::{Background, Transport, bind, is_timeout, socket_address, wildcard};
 use crate::common::{Pod, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const READ_SIZE: usize = 1 << 16;
 /// Returns `length` bytes of a TCP stream, from `offset` on.
 fn pattern(offset: usize, length: usize) -> &'static [u8] {
     static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        let period = (0..PERIOD).map(|i| ((i * 2_654_435_761) >> 7) as u8);
+        let period = (0..PERIOD).map(|i| ((i * 2_654_435_761) >> 24) as u8);
         period.collect::<Vec<_>>().repeat(2)
     });
     &BYTES[offset % PERIOD..][..length]
@@ -128,10 +128,10 @@ impl Pod {
         let receiver = UdpSocket::from(udp_receiver(&to.namespace, target));
         let sender = bind(&self.namespace, Transport::Udp, wildcard(target, 0)).expect("a socket");
         sender.connect(&target.into()).expect("a route");
-        (sender.set_write_timeout(Some(TIMEOUT))).expect("a socket");
+        (sender.set_write_timeout(Background::TIMEOUT)).expect("a socket");
         (receiver.set_read_timeout(Background::TIMEOUT)).expect("a socket");
         let (mut start, mut sent) = (None, 0_u64);
-        let send = move || {
+        let sender_step = move || {
             let start = start.get_or_insert_with(|| {
                 let mut cpus = CpuSet::new();
                 cpus.set(last_cpu()).expect("a CPU");
@@ -140,14 +140,16 @@ impl Pod {
             });
             let due = (start.elapsed() * rate).as_secs();
             while sent < due {
-                sent += 1;
-                // An ICMP error fails the next call, whose datagram then counts as lost.
-                let _ = sender.send(&[sent.to_be_bytes(), [0; 8], [0; 8], [0; 8]].concat());
+                match sender.send(&[(sent + 1).to_be_bytes(), [0; 8], [0; 8], [0; 8]].concat()) {
+                    Err(error) if is_timeout(&error) => return Err(error),
+                    // An ICMP error fails the next call, whose datagram then counts as lost.
+                    _ => sent += 1,
+                }
             }
             sleep(PAUSE);
             Ok(())
         };
-        Stream::start(target, 200, send, move |counters| {
+        Stream::start(target, 200, sender_step, move |counters| {
             let mut number = [0; 8];
             receiver.recv(&mut number)?;
             let (number, mut counters) = (u64::from_be_bytes(number), lock(counters));
@@ -169,12 +171,12 @@ impl Stream {
         (client.set_write_timeout(Background::TIMEOUT)).expect("a socket");
         (server.set_read_timeout(Background::TIMEOUT)).expect("a socket");
         let (to, mut sent, mut arrived) = (server.local_addr().expect("an address"), 0, 0);
-        let send = move || {
+        let sender_step = move || {
             sent += client.write(pattern(sent, 4096))?;
             sleep(pause);
             Ok(())
         };
-        Self::start(to, 100_000, send, move |counters| {
+        Self::start(to, 100_000, sender_step, move |counters| {
             match read_pattern(&server, arrived)? {
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
                 length => arrived += length,

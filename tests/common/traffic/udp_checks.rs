@@ -159,7 +159,8 @@ impl Pod {
     /// datagrams.
     pub fn udp_flows(&self, to: &Pod, address: &str, flows: u32, each: u32) -> UdpFlowStats {
         let receiver = UdpSocket::from(udp_receiver(&to.namespace, socket_address(address, PORT)));
-        receiver.set_read_timeout(STALL).expect("a socket");
+        // The first datagram may also wait for a neighbour.
+        (receiver.set_read_timeout(Some(Duration::from_secs(10)))).expect("a socket");
         let senders = self.udp_clients(address, flows);
         let (mut seen, mut bad, mut buffer) = (BTreeSet::new(), 0, [0; 2048]);
         // One datagram per flow is in flight, so no queue overflows while its reader stalls.
@@ -169,6 +170,7 @@ impl Pod {
             while seen.len() < goal
                 && let Ok((length, from)) = receiver.recv_from(&mut buffer)
             {
+                receiver.set_read_timeout(STALL).expect("a socket");
                 let round = usize::from_be_bytes(*buffer.first_chunk().expect("a number"));
                 bad +=
                     u64::from(round >= each as usize || buffer[..length] != round_datagram(round));
