@@ -22,7 +22,7 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(300);
 
 fn message(number: &str, length: usize, fields: &str, padding: &str) -> Vec<u8> {
     let mut text = format!("{number} {length} {fields}\n");
-    text += &padding.repeat(length / padding.len());
+    text += &padding.repeat(length.div_ceil(padding.len()));
     text.truncate(length);
     text.into_bytes()
 }
