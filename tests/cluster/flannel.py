@@ -28,14 +28,15 @@ def run(cluster, node):
     program = programs.build(programs.FLANNEL)["flanneld"]
     node.write("/etc/flannel.json", json.dumps(NETWORK))
     kubeconfig = cluster.folder / "keys" / "admin.conf"
-    node.daemon("flanneld", "env", f"NODE_NAME={node.name}", program, kubeconfig, "/etc/flannel.json", "eth0")
     log = node.log("flanneld")
-    wait_for(f"flannel of {node.name}", lambda: "ready" in log.read_text(), log=log)
+    earlier = len(log.read_text()) if log.exists() else 0
+    node.daemon("flanneld", "env", f"NODE_NAME={node.name}", program, kubeconfig, "/etc/flannel.json", "eth0")
+    wait_for(f"flannel of {node.name}", lambda: "ready" in log.read_text()[earlier:], log=log)
 
 
 def stop(node):
     """Ends it; its device, routes and bridge stay, as they always do."""
-    node.run("sh", "-c", "kill $(cat /run/flanneld.pid)")
+    node.stop("flanneld")
 
 
 def start(cluster):

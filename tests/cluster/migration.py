@@ -12,6 +12,17 @@ from nodes import NETWORKS
 MOST_LOST = 100
 
 
+def clean_up(cluster, node):
+    """Runs the last step of the rollback, and returns the traces of Viaduct that remain on the node."""
+    debug = ["debug", f"node/{node.name}", "--profile=sysadmin", "--attach", f"--image={viaduct.image(cluster)}"]
+    host = ["--directory=/host/run/viaduct", "--bpffs=/host/sys/fs/bpf/viaduct"]
+    print(cluster.control.kubectl(*debug, "--", "viaduct", "cleanup", f"--node={node.name}", *host), flush=True)
+    flannel.stop(node)
+    flannel.run(cluster, node)
+    state = node.run("sh", "-c", "nft list tables; ip route; ip -6 route; ip neighbour; find /sys/fs/bpf -type f")
+    return [line for line in state.splitlines() if "viaduct" in line or "proto 118" in line]
+
+
 def check_moves(cluster):
     """Moves all nodes to Viaduct and back, under connections; returns the results, by what was done."""
     kubectl = cluster.control.kubectl
@@ -50,6 +61,8 @@ def check_moves(cluster):
             ]
             # Pods that the other plugin has connected do not reach new ones on the same node.
             kubectl("delete", "pod", f"--field-selector=spec.nodeName={node.name}", "--selector=talks=yes")
+            if move is to_flannel:
+                results[f"the rollback leaves nothing of Viaduct on {node.name}"] = clean_up(cluster, node)
             restarts.pods(cluster)
             results[f"pods reach each other, {node.name} having moved to {name}"] = check.deployment(cluster)
     return results
