@@ -6,7 +6,7 @@
 //! loses to known claims. That gives an honest node time to learn of an older claim and to re-sign
 //! its own as the younger one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -73,7 +73,12 @@ struct SeenNode {
 
 /// The times at which this node first saw each prefix claim of each other node, by node name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ClaimHistory(BTreeMap<String, SeenNode>);
+pub(super) struct ClaimHistory {
+    nodes: BTreeMap<String, SeenNode>,
+    /// The nodes whose `forget` tombstones arrived while this node was bootstrapping. Their claims
+    /// cannot predate this node's join.
+    forgotten: BTreeSet<String>,
+}
 
 /// The time at which a node's signed record of its addresses and prefixes is observed, and whether
 /// the local node has only just joined the cluster without cached records.
@@ -93,16 +98,26 @@ impl ClaimHistory {
     /// prefixes. Each new claim starts a probation period, during which it loses conflicts with
     /// claims that were already known. Returns the end of that period, or `None` if no probation
     /// period starts.
-    pub(super) fn observe(&mut self, record: &NodeRecord, at: ObservationTime) -> Option<Duration> {
+    pub(super) fn observe(
+        &mut self,
+        record: &NodeRecord,
+        mut at: ObservationTime,
+    ) -> Option<Duration> {
+        if !at.bootstrapping {
+            self.forgotten.clear();
+        } else if record.content == RecordContent::Forgotten {
+            self.forgotten.insert(record.name.clone());
+        }
+        at.bootstrapping &= !self.forgotten.contains(&record.name);
         if matches!(
             record.content,
             RecordContent::Gone | RecordContent::Forgotten
         ) {
             // A node that returns under this name starts with no history.
-            self.0.remove(&record.name);
+            self.nodes.remove(&record.name);
             return None;
         }
-        let node = self.0.entry(record.name.clone()).or_insert(SeenNode {
+        let node = self.nodes.entry(record.name.clone()).or_insert(SeenNode {
             first_seen: at.clock,
             claims: Box::default(),
         });
@@ -139,7 +154,7 @@ impl ClaimHistory {
         name: &str,
         at: ObservationTime,
     ) -> Option<Duration> {
-        let node = self.0.get_mut(name).filter(|_| !at.bootstrapping)?;
+        let node = self.nodes.get_mut(name).filter(|_| !at.bootstrapping)?;
         let until = at.now.saturating_add(PROBATION);
         for (_, claim) in &mut node.claims {
             claim.probation = Some((at.clock, until));
@@ -151,7 +166,7 @@ impl ClaimHistory {
     /// the claim states, but with a lower bound that depends on when the local node first saw the
     /// claim.
     pub(super) fn ages(&self, record: &NodeRecord, now: Duration) -> ClaimAges {
-        let node = self.0.get(&record.name);
+        let node = self.nodes.get(&record.name);
         let claims = record.networks().iter().flat_map(|part| {
             let claims = part.prefixes.iter();
             claims.map(move |claim| ((part.vni, claim.prefix), claim.since))
@@ -169,11 +184,11 @@ impl ClaimHistory {
 
     /// Returns the Unix time at which the record of node `name` was first stored.
     pub(super) fn first_seen(&self, name: &str) -> Option<u64> {
-        self.0.get(name).map(|node| node.first_seen)
+        self.nodes.get(name).map(|node| node.first_seen)
     }
 
     pub(super) fn get(&self, name: &str, key: ClaimKey) -> Option<&SeenClaim> {
-        self.0.get(name)?.get(key)
+        self.nodes.get(name)?.get(key)
     }
 
     /// Returns the history in the form that is persisted across restarts.
@@ -190,7 +205,7 @@ impl ClaimHistory {
                 })
                 .collect(),
         };
-        self.0.iter().map(kept).collect()
+        self.nodes.iter().map(kept).collect()
     }
 
     /// Loads the history that an earlier run persisted.
@@ -207,7 +222,7 @@ impl ClaimHistory {
             // Sort the claims, since the file may list them in any order.
             let claims: BTreeMap<_, _> = claims.collect();
             let (first, claims) = (node.first, claims.into_iter().collect());
-            self.0.insert(
+            self.nodes.insert(
                 node.name,
                 SeenNode {
                     first_seen: first,

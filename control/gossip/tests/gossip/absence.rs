@@ -108,6 +108,19 @@ fn briefly_partitioned_node_does_not_reclaim_its_prefix() {
     }
 }
 
+/// The forgotten node returns within the replacement's first 5 seconds.
+#[test]
+fn replacement_that_has_just_joined_keeps_its_prefix() {
+    let away = PartitionScenario {
+        nodes: 3,
+        cut_off: &[1],
+        seconds: 17,
+        forgotten: true,
+        restarted: &[],
+    };
+    away.assert_replacement_keeps_prefix();
+}
+
 #[test]
 fn node_partitioned_with_others_does_not_reclaim_its_prefix() {
     for (nodes, cut_off) in [(5, &[3, 4]), (4, &[2, 3])] {
