@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::ErrorKind;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use viaduct_api::services::{BackendPod, Services};
 
@@ -403,7 +403,8 @@ fn backends_see_the_containers_own_address() {
 /// overrides the number of clients.
 #[test]
 fn a_flood_of_clients_does_no_harm_to_other_services() {
-    let clients = std::env::var("VIADUCT_CLIENTS").unwrap_or("80000".into());
+    let clients =
+        std::env::var("VIADUCT_CLIENTS").map_or(80_000, |it| it.parse().expect("a count"));
     let cluster = Topology::web_service("");
     let [app, near, _] = &cluster.pods;
     let [a, _] = &cluster.nodes;
@@ -417,29 +418,24 @@ fn a_flood_of_clients_does_no_harm_to_other_services() {
         by_node && probe_addresses(&near.namespace, "10.96.0.11", 80).is_some()
     };
     wait_for("the other service", others);
-    let (mut open, mut since, mut port) =
-        (near.tcp_stream(app, &app.v4(), 9001), Instant::now(), 9001);
+    let open = near.tcp_stream(app, &app.v4(), 9001);
+    let flood = |count: u32| {
+        let (script, mac) = (script("flood.py"), a.namespace.mac("eth0"));
+        let words = format!("{PYTHON} {script} eth0 {mac} 192.0.2.1 30080 {count}");
+        let mut flood = cluster.outside.spawn(&words);
+        let mut probes = 0;
+        while !flood.has_exited() {
+            assert!(others(), "after {probes} others");
+            probes += 1;
+        }
+        assert!(probes > 0);
+    };
+    // The first clients fill the agent's bounded tables of flows and of history. As many more must
+    // not make it grow.
+    flood(clients);
     let memory = || cluster.agents[0].memory("VmRSS");
     let before = memory();
-    let mac = a.namespace.mac("eth0");
-    let words = format!(
-        "{PYTHON} {} eth0 {} 192.0.2.1 30080 {clients}",
-        script("flood.py"),
-        mac
-    );
-    let mut flood = cluster.outside.spawn(&words);
-    let mut probes = 0;
-    while !flood.has_exited() {
-        assert!(others(), "after {probes} others");
-        probes += 1;
-        // A stream has a limited lifetime, so a long flood needs several.
-        if since.elapsed().as_secs() > 40 {
-            open.await_progress();
-            port += 1;
-            (open, since) = (near.tcp_stream(app, &app.v4(), port), Instant::now());
-        }
-    }
-    assert!(probes > 0);
+    flood(2 * clients);
     // Check that the flood reached conntrack.
     let tracked = a
         .namespace
