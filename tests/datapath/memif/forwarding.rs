@@ -214,7 +214,7 @@ fn check_service(rig: &Rig, inbound: Path) {
             leased.filter(|it| *it).count() == 4
         });
     };
-    let timeouts = || -> Vec<u32> {
+    let timeouts = || -> Vec<u64> {
         let entries = rig.agent().namespace.run("conntrack -L");
         let ours = entries.lines().filter(|it| it.contains(" dport=80 "));
         ours.filter_map(|it| it.split_whitespace().nth(2)?.parse().ok())
@@ -222,13 +222,14 @@ fn check_service(rig: &Rig, inbound: Path) {
     };
     let first = replies(&mut flows, SMALL);
     await_leases(&mut flows);
-    let (mut last, mut refreshed) = (timeouts(), [false; 4]);
+    let (initial, start, mut refreshed) = (timeouts(), Instant::now(), [false; 4]);
     wait_for("each conntrack entry to be refreshed", || {
         assert_eq!(replies(&mut flows, SMALL), first);
-        let now = timeouts();
+        // Without a refresh, a timeout falls by at least the elapsed time. It need not rise between
+        // two readings: on a slow machine, each of them follows a refresh.
+        let (elapsed, now) = (start.elapsed().as_secs(), timeouts());
         assert_eq!(now.len(), 4);
-        (0..4).for_each(|it| refreshed[it] |= now[it] > last[it]);
-        last = now;
+        (0..4).for_each(|it| refreshed[it] |= now[it] + elapsed > initial[it]);
         refreshed == [true; 4]
     });
     await_leases(&mut flows);
