@@ -117,7 +117,7 @@ impl Sockets {
         (bound(path.client, transport, source), path)
     }
 
-    /// Connects to `target`, which must lead to the path's server.
+    /// Connects to `target`: the server's address, or one that is DNATed to it.
     fn connect<'a>(
         &self,
         transport: Transport,
