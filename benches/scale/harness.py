@@ -19,9 +19,9 @@ Json = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
 BINARIES = Path(os.environ.get("VIADUCT_BINARIES") or ROOT / "target/release").resolve()
 
-# The tests' modules have no type annotations, so they are imported dynamically. Both directories
+# The tests' modules have no type annotations, so they are imported dynamically. Two directories
 # have a `cluster` module, and the first one wins.
-sys.path += [str(ROOT / "tests/soak"), str(ROOT / "tests/cluster")]
+sys.path += [str(ROOT / "tests" / it) for it in ("soak", "cluster", "common")]
 sandbox = importlib.import_module("sandbox")
 soak = importlib.import_module("cluster")
 objects = importlib.import_module("objects")

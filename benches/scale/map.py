@@ -3,18 +3,13 @@
 The plugin and kubectl are real. A mock API server answers each `exec` with a simulated node's history.
 """
 
-import base64
-import contextlib
-import hashlib
 import json
 import os
 import random
 import statistics
 import subprocess
-import threading
 import time
 import urllib.request
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
 
 from harness import BINARIES, Json, run_confined, soak, verdict
@@ -24,7 +19,6 @@ WORKLOADS, PER_NAMESPACE, REPLICAS = 10 * NODES, 25, 3
 # The time that the kubelet and the container runtime take for an `exec`.
 EXEC_SECONDS = 0.1
 AIM_SECONDS = 3
-WEBSOCKET_GUID = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455, section 1.3
 
 
 def histories() -> list[bytes]:
@@ -68,55 +62,6 @@ def agent_pod(number: int) -> Json:
     }
 
 
-class ApiServer(BaseHTTPRequestHandler):
-    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
-    replies = histories()
-
-    def log_message(self, *_: object) -> None:
-        pass
-
-    def do_GET(self) -> None:
-        reply: Json = {"apiVersion": "v1"}
-        match self.path.split("?")[0].split("/")[1:]:
-            case ["api"]:
-                reply["versions"] = ["v1"]
-            case ["api", "v1"]:
-                kinds = [{"name": f"{it.lower()}s", "kind": it, "namespaced": True} for it in ("Pod", "Service")]
-                reply |= {"kind": "APIResourceList", "groupVersion": "v1", "resources": kinds}
-            case [*_, "services"]:
-                reply |= {"kind": "ServiceList", "items": []}
-            case [*_, "pods"]:
-                reply |= {"kind": "PodList", "items": [agent_pod(it) for it in range(NODES)]}
-            case [*_, "pods", name]:
-                reply = agent_pod(int(name.split("-")[1]))
-            case [*_, name, "exec"]:
-                self.stream(self.replies[int(name.split("-")[1])])
-                return
-        body = json.dumps(reply).encode()
-        self.respond(200, {"Content-Type": "application/json", "Content-Length": str(len(body))})
-        self.wfile.write(body)
-
-    def respond(self, status: int, headers: dict[str, str]) -> None:
-        self.send_response(status)
-        for header in headers.items():
-            self.send_header(*header)
-        self.end_headers()
-
-    def stream(self, output: bytes) -> None:
-        """Sends a command's output on channel 1 of a WebSocket, and its status on channel 3."""
-        digest = hashlib.sha1((self.headers["Sec-WebSocket-Key"] + WEBSOCKET_GUID).encode()).digest()
-        protocol = self.headers["Sec-WebSocket-Protocol"]
-        upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Protocol": protocol}
-        self.respond(101, upgrade | {"Sec-WebSocket-Accept": base64.b64encode(digest).decode()})
-        time.sleep(EXEC_SECONDS)
-        for message in (b"\x01" + output, b'\x03{"status": "Success"}'):
-            self.wfile.write(b"\x82\x7f" + len(message).to_bytes(8) + message)
-        with contextlib.suppress(ConnectionError):
-            self.wfile.write(b"\x88\x02\x03\xe8")
-            self.rfile.read()
-        self.close_connection = True
-
-
 def measure(command: list[str]) -> tuple[float, float, float]:
     """Returns the seconds until the page has a picture, until it has all nodes, and to an SVG file."""
     start, first = time.monotonic(), 0.0
@@ -139,12 +84,17 @@ def measure(command: list[str]) -> tuple[float, float, float]:
 
 
 def benchmark() -> None:
-    ThreadingHTTPServer.request_queue_size = 64
-    server = ThreadingHTTPServer(("127.0.0.1", 0), ApiServer)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    replies = {f"viaduct-{number}": history for number, history in enumerate(histories())}
+
+    def execute(pod: str) -> bytes:
+        time.sleep(EXEC_SECONDS)
+        return replies[pod]
+
+    server = import_module("kubectl_api").KubectlApi([agent_pod(it) for it in range(NODES)], execute)
+    port = server.listener.getsockname()[1]
     config = {
         "current-context": "mock",
-        "clusters": [{"name": "mock", "cluster": {"server": f"http://127.0.0.1:{server.server_port}"}}],
+        "clusters": [{"name": "mock", "cluster": {"server": f"http://127.0.0.1:{port}"}}],
         "contexts": [{"name": "mock", "context": {"cluster": "mock"}}],
     }
     (soak.RUN / "kubeconfig").write_text(json.dumps(config))
@@ -152,7 +102,7 @@ def benchmark() -> None:
     os.environ.update(HOME=str(soak.RUN), PATH=f"{soak.RUN}:{os.environ['PATH']}")
     command = [str(BINARIES / "viaduct"), "kubectl", f"--kubeconfig={soak.RUN / 'kubeconfig'}", "map"]
     first, complete, file = map(statistics.median, zip(*(measure(command) for _ in range(ROUNDS)), strict=True))
-    megabytes = sum(map(len, ApiServer.replies)) / 1e6
+    megabytes = sum(map(len, replies.values())) / 1e6
     print(f"{NODES} nodes, {WORKLOADS:,} workloads, {megabytes:.1f} MB of history; medians of {ROUNDS} rounds\n")
     print(f"First picture          {first:5.2f} s  (aim {AIM_SECONDS}: {verdict(first, AIM_SECONDS)})")
     print(f"Picture of all nodes   {complete:5.2f} s\n--output svg           {file:5.2f} s")

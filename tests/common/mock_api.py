@@ -1,6 +1,6 @@
 """A mock Kubernetes API server with list, watch and merge patch, which can go down and return.
 
-A subclass can override `locate`, `items`, `create` and `patch`.
+A subclass can override `locate`, `items`, `create`, `patch` and `handle`.
 
 `mock_api.py ADDRESS FILE` serves on port 6443, and appends each Event to FILE. Each line of stdin
 maps resource names to lists of objects, which are created or merged into the existing ones. The
@@ -94,9 +94,11 @@ class MockApi:
 
     def serve(self, connection: socket.socket, peer: object) -> None:
         with connection, contextlib.suppress(OSError):
-            stream = self.tls.wrap_socket(connection, server_side=True) if self.tls else connection
-            Handler(stream, peer, self)  # type: ignore[arg-type]
+            self.handle(self.tls.wrap_socket(connection, server_side=True) if self.tls else connection, peer)
         self.connections.discard(connection)
+
+    def handle(self, stream: socket.socket, peer: object) -> None:
+        Handler(stream, peer, self)  # type: ignore[arg-type]
 
     def put(self, resource: str, item: Json) -> None:
         with self.lock:
