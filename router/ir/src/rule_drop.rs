@@ -60,7 +60,7 @@ rule_drops! {
     WrongEgressIp "wrong-egress-ip"
         "The connection was older than a change of its egress policy, and had another source IP.";
     RulesLoading "rules-loading"
-        "The kernel was still loading a policy's address or port ranges, just after a start of the agent.";
+        "The kernel was still loading address or port ranges, just after a start of the agent.";
     NoBackend "no-backend" "The Service has no ready endpoint, or no such port.";
     NoLocalBackend "no-local-backend"
         "The Service's traffic policy is Local, and it has no ready endpoint on this node.";
