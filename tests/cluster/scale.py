@@ -70,6 +70,7 @@ def measure(cluster, count, pods):
         fill(cluster, pods)
     kubectl("-n", "viaduct", "delete", "pod", "--all")
     wait_for("all routes", complete, 300)
+    viaduct.wait_for_agents(cluster)
     log = kubectl("-n", "viaduct", "logs", "--selector=app.kubernetes.io/name=viaduct", "--tail=-1").splitlines()
     stamps = [datetime.fromisoformat(line.split()[0]) for line in log if "taking over" in line or " ready node=" in line]
     print(f"a router is ready {(stamps[1] - stamps[0]).total_seconds():.1f} s after its start", flush=True)
