@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-28T04:25:26Z"
+date: "2027-01-05T04:05:07Z"
 gatewayAPIChannel: experimental
 gatewayAPIVersion: v1.6.3
 implementation:
@@ -8,7 +8,7 @@ implementation:
   organization: viaduct
   project: viaduct
   url: docs/ingress.md
-  version: 0.1.0
+  version: 0.3.0
 kind: ConformanceReport
 mode: default
 profiles:
