@@ -75,8 +75,8 @@ struct SeenNode {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClaimHistory {
     nodes: BTreeMap<String, SeenNode>,
-    /// The nodes whose `forget` tombstones arrived while this node was bootstrapping. Their claims
-    /// cannot predate this node's join.
+    /// The nodes that this node has seen forgotten. Their claims are new when they return, even
+    /// if this node is bootstrapping.
     forgotten: BTreeSet<String>,
 }
 
@@ -103,10 +103,10 @@ impl ClaimHistory {
         record: &NodeRecord,
         mut at: ObservationTime,
     ) -> Option<Duration> {
-        if !at.bootstrapping {
-            self.forgotten.clear();
-        } else if record.content == RecordContent::Forgotten {
+        if record.content == RecordContent::Forgotten {
             self.forgotten.insert(record.name.clone());
+        } else if !at.bootstrapping {
+            self.forgotten.remove(&record.name);
         }
         at.bootstrapping &= !self.forgotten.contains(&record.name);
         if matches!(
@@ -143,6 +143,11 @@ impl ClaimHistory {
         }
         node.claims = claims.into_iter().collect();
         probation_end
+    }
+
+    /// Drops the last trace of node `name`, whose tombstone has expired.
+    pub(super) fn expire(&mut self, name: &str) {
+        self.forgotten.remove(name);
     }
 
     /// Starts a new probation period for the prefix claims of node `name`, during which they lose

@@ -246,6 +246,7 @@ impl Engine {
                     for name in self.store.expire(now) {
                         self.liveness.mark_changed(&name);
                         self.absence.remove(&name);
+                        self.claim_history.expire(&name);
                     }
                     self.pull();
                     self.probe_random_unreachable();

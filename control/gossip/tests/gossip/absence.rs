@@ -121,6 +121,49 @@ fn replacement_that_has_just_joined_keeps_its_prefix() {
     away.assert_replacement_keeps_prefix();
 }
 
+/// Cuts node `alone` off for 90 seconds, and lets it rejoin as the forgotten node 1 returns. Node 4
+/// is the replacement.
+fn rejoin_with_forgotten_node(alone: usize, seed: u64) -> (SimNetwork, [(usize, &'static str); 2]) {
+    let away = PartitionScenario {
+        nodes: 4,
+        cut_off: &[1],
+        seconds: 200,
+        forgotten: true,
+        restarted: &[],
+    };
+    let (mut net, of) = away.run(seed);
+    (net.sides[1], net.sides[alone]) = (1, 2);
+    net.run(secs(90));
+    net.sides.fill(0);
+    (net, of)
+}
+
+#[test]
+fn rejoining_node_prefers_a_live_replacement_to_a_forgotten_node() {
+    for seed in 0..seeds(SEEDS) {
+        let (mut net, of) = rejoin_with_forgotten_node(2, seed);
+        for _ in 0..600 {
+            net.run(Duration::from_millis(100));
+            assert_owner(&net, &[0, 3, 4], &of, 4, "on the nodes that stayed");
+            // The replacement is stale, and loses to any live node, until node 2 reaches it.
+            if !net.snapshot(2, 4).overdue {
+                assert_owner(&net, &[2], &of, 4, "on the rejoining node");
+            }
+        }
+        assert_owner(&net, &[0, 1, 2, 3, 4], &of, 4, "in the end");
+    }
+}
+
+/// Both claims are new to the other nodes, so only the final owner is certain.
+#[test]
+fn rejoining_replacement_keeps_its_prefix_in_the_end() {
+    for seed in 0..seeds(SEEDS) {
+        let (mut net, of) = rejoin_with_forgotten_node(4, seed);
+        net.run(secs(60));
+        assert_owner(&net, &[0, 1, 2, 3, 4], &of, 4, "in the end");
+    }
+}
+
 #[test]
 fn node_partitioned_with_others_does_not_reclaim_its_prefix() {
     for (nodes, cut_off) in [(5, &[3, 4]), (4, &[2, 3])] {
