@@ -173,7 +173,11 @@ pub fn bpftool(words: &[&str]) -> Option<Value> {
     let mut command = needs::command("bpftool");
     let output = command.arg("-j").args(words).output().expect("bpftool");
     let stdout = String::from_utf8_lossy(&output.stdout);
-    let gone = stdout.contains("No such file or directory");
-    assert!(output.status.success() || gone, "{command:?}: {stdout}");
-    (!gone).then(|| serde_json::from_str(&stdout).expect("JSON"))
+    if stdout.contains("No such file or directory") {
+        return None;
+    }
+    // bpftool 7.5 exits with an error after it has shown a link, so only its output counts.
+    let shown = serde_json::from_str::<Value>(&stdout).ok();
+    let shown = shown.filter(|it| !it.is_null() && !stdout.contains(r#""error":"#));
+    Some(shown.unwrap_or_else(|| panic!("{command:?}: {stdout}")))
 }

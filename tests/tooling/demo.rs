@@ -5,9 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde_json::Value;
-
-use crate::common::{Testbed, ingress, needs, plugin, prefix_of, run_ok, wait_for};
+use crate::common::{Testbed, bpftool, ingress, plugin, prefix_of, run_ok, wait_for};
 
 const VIADUCT: &str = env!("CARGO_BIN_EXE_viaduct");
 
@@ -68,19 +66,10 @@ fn cgroup_links(pins: &Path) -> Vec<String> {
     let files = run_ok(Command::new("find").arg(pins).args(["-name", "*connect*"]));
     files
         .lines()
-        .filter_map(|pin| link("pinned", pin))
+        .filter_map(|pin| bpftool(&["link", "show", "pinned", pin]))
         .filter(|link| link["type"] == "cgroup")
         .map(|link| link["id"].to_string())
         .collect()
-}
-
-/// Looks up a BPF link by `id` or by `pinned` path.
-fn link(key: &str, value: &str) -> Option<Value> {
-    let mut bpftool = needs::command("bpftool");
-    bpftool.args(["--json", "link", "show", key, value]);
-    let output = bpftool.output().expect("bpftool runs");
-    let found = output.status.success();
-    found.then(|| serde_json::from_slice(&output.stdout).expect("JSON"))
 }
 
 #[test]
@@ -126,6 +115,8 @@ fn keep_then_stop_leaves_nothing() {
     assert!(left.concat().is_empty(), "{left:?}");
     // The kernel frees an unpinned link asynchronously.
     wait_for("the cgroup programs to detach", || {
-        links.iter().all(|id| link("id", id).is_none())
+        links
+            .iter()
+            .all(|id| bpftool(&["link", "show", "id", id]).is_none())
     });
 }
