@@ -127,7 +127,7 @@ fn expired_or_mismatched_certificate_is_reported() {
     let site = site(&[], &ingress("shop", &[], tls), "");
     let [chain, key] = site.certificate("valid", "a.example");
     let mut openssl = Command::new("openssl");
-    let expired = run_ok(openssl.args(["x509", "-in", &chain, "-signkey", &key, "-days", "-1"]));
+    let expired = run_ok(openssl.args(["x509", "-in", &chain, "-signkey", &key, "-days", "0"]));
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls",
         "metadata": { "name": "expired", "namespace": "shop" },

@@ -14,6 +14,11 @@ use super::restart::restart;
 use super::{ingress, routes, service};
 use crate::common::{IngressSite, run_ok, wait_for};
 
+/// Defines the shell function `v1`: `openssl req` for an X.509 v1 certificate. OpenSSL 3.2 and later
+/// need a flag that earlier versions lack.
+const V1: &str = "v1() { openssl req $(openssl req -help 2>&1 | grep -om1 -e -x509v1 || echo -x509) \
+                  -config /dev/null \"$@\"; }\n";
+
 fn add_secret(site: &IngressSite, name: &str, files: &[String; 2], ca: &str) {
     let [chain, key] = files
         .each_ref()
@@ -35,11 +40,12 @@ fn x509_v1_and_p521_are_served_or_explained() {
         service(name, &[address]).replace("9000", "9443")
             + &annotated_rule(name, (name, "/", name), options).replace("  rules:", &tls)
     }));
-    let script = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:$0 -nodes -subj /CN=x \
-                  -keyout $2 -out $1.csr && openssl x509 -req -in $1.csr -signkey $2 -out $1";
+    let script = format!(
+        "{V1}v1 -newkey ec -pkeyopt ec_paramgen_curve:$0 -nodes -subj /CN=x -keyout $2 -out $1"
+    );
     for (name, address, curve) in cases {
         let files = ["crt", "key"].map(|it| format!("{}/{name}.{it}", site.directory().display()));
-        run_ok(Command::new("sh").args(["-c", script, curve]).args(&files));
+        run_ok(Command::new("sh").args(["-c", &script, curve]).args(&files));
         site.serve_https(address, &files);
         expect(&site, &[(&format!("{name}/"), &[], 200, address)]);
         add_secret(&site, name, &files, "");
@@ -145,11 +151,11 @@ fn verification_limits_the_chain_and_explains_x509_v1() {
         make root; make one -CA root -CAkey key; make two -CA one -CAkey key
         make web -CA two -CAkey key -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:web
         cat web two one >deep
-        openssl req -new -key key -subj /CN=web | openssl x509 -req -CA root -CAkey key -out v1"#;
+        v1 -key key -subj /CN=web -CA root -CAkey key -out v1"#;
     let directory = site.directory();
     run_ok(
         Command::new("sh")
-            .args(["-ec", script])
+            .args(["-ec", &format!("{V1}{script}")])
             .current_dir(&directory),
     );
     let files = |name| [name, "key"].map(|it| format!("{}/{it}", directory.display()));
