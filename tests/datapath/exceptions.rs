@@ -155,16 +155,12 @@ fn pmtud_works_and_ipv4_without_df_is_fragmented() {
     web.tcp(&far, &far.v4(), 300_000);
     web.tcp(&far, &far.v6(), 300_000);
     assert!(ra.dropped("too-big") > 0, "the senders had to learn");
-    let output = ping_output(&web, 2, &format!("-M do -s 1472 {}", far.v4()));
-    assert!(
-        output.contains("mtu=1450") || output.contains("mtu = 1450"),
-        "{output}"
-    );
-    let output = ping_output(&far, 2, &format!("-M do -s 1452 {}", web.v6()));
-    assert!(
-        output.contains("mtu=1450") || output.contains("mtu = 1450"),
-        "{output}"
-    );
+    for (pod, to, size) in [(&web, far.v4(), 1472), (&far, web.v6(), 1452)] {
+        let output = ping_output(pod, 2, &format!("-M do -s {size} {to}"));
+        assert_eq!(output.matches(" 0 received").count(), 2, "{output}");
+        let route = pod.namespace.run(&format!("ip route get {to}"));
+        assert!(route.contains("mtu 1450"), "{route}");
+    }
     ra.assert_balanced();
     rb.assert_balanced();
 }
