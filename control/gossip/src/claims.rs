@@ -346,6 +346,19 @@ mod tests {
     }
 
     #[test]
+    fn bootstrapping_node_distrusts_a_forgotten_node_until_its_tombstone_expires() {
+        let claimant = record_with_claims(&[("10.244.1.0/24", NOW - 9)]);
+        let mut tombstone = claimant.clone();
+        tombstone.content = RecordContent::Forgotten;
+        let mut seen = ClaimHistory::default();
+        seen.observe(&tombstone, at(0, true));
+        let mut expired = seen.clone();
+        expired.expire("a");
+        assert_eq!(seen.observe(&claimant, at(0, true)), Some(PROBATION));
+        assert_eq!(expired.observe(&claimant, at(0, true)), None);
+    }
+
+    #[test]
     fn smaller_prefix_inherits_claim_age() {
         let mut seen = ClaimHistory::default();
         seen.observe(
