@@ -123,9 +123,11 @@ static __always_inline bool parse_l4(void *l4, void *end, struct packet_info *pk
 		pkt->ports[1] = bpf_ntohs(ports[1]);
 		pkt->l4_hlen = UDP_HLEN;
 		if (pkt->protocol == IPPROTO_TCP && l4 + TCP_HLEN <= end) {
+			// This read comes first. Otherwise clang 19 shares it between the families, with
+			// a variable offset that costs the verifier of Linux 7.3 another pass.
+			pkt->l4_hlen = MAX(TCP_HLEN, (bytes[12] >> 4) * 4);
 			pkt->tcp_flags = bytes[13];
 			pkt->tcp_number = tcp_number(l4, pkt->tcp_flags);
-			pkt->l4_hlen = MAX(TCP_HLEN, (bytes[12] >> 4) * 4);
 			pkt->is_pure_ack = pkt->length == pkt->ip_hlen + pkt->l4_hlen;
 		}
 		return true;
