@@ -37,11 +37,11 @@ fn viaduct(
 ) -> Output {
     let file = bed.directory.path().join("checked.toml");
     fs::write(&file, text).expect("the configuration is written");
-    let mut words =
-        wrapper
-            .split_whitespace()
-            .chain(["timeout", "20", env!("CARGO_BIN_EXE_viaduct")]);
+    let mut words = (wrapper.split_whitespace()).chain(["timeout", "20", "./viaduct"]);
     let mut process = namespace.command(words.next().expect("a program"));
+    // In a user namespace, root cannot traverse another user's private home directory.
+    let binary = Path::new(env!("CARGO_BIN_EXE_viaduct"));
+    process.current_dir(binary.parent().expect("a directory"));
     process.args(words).args(command.split(' '));
     process.arg("--config").arg(&file);
     process.output().expect("viaduct runs")
