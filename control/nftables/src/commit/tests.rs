@@ -205,3 +205,49 @@ fn a_bad_table_names_its_fault_and_changes_nothing() {
         }
     });
 }
+
+#[test]
+fn deleting_elements_that_expire_meanwhile_takes_few_transactions() {
+    let generation = || -> u32 {
+        let arguments = ["--echo", "--handle", "add", "counter", "inet", TABLE];
+        let name = format!("c{}", nft("list counters").len());
+        let output = Command::new("nft").args(arguments).arg(name).output();
+        let text = String::from_utf8(output.expect("nft runs").stdout).expect("text");
+        let number = text.split("new generation ").nth(1).expect(&text);
+        (number.split(' ').next().and_then(|it| it.parse().ok())).expect(&text)
+    };
+    in_namespace(|socket| {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .expect("a runtime");
+        // A dump can miss elements during a resize or a garbage collection.
+        let set = "type mark; flags timeout; size 16384; gc-interval 1h;";
+        nft(&format!(
+            "add table inet {TABLE}\nadd set inet {TABLE} s {{ {set} }}"
+        ));
+        let before = generation();
+        // One element expires every 5 ms. Those between them last, and only 0 is not stale.
+        let timeout = |key| {
+            if key % 2 == 0 {
+                600_000
+            } else {
+                key * 5 / 2 + 9
+            }
+        };
+        let elements = (0..8000).map(|key: u32| format!("{key} timeout {}ms", timeout(key)));
+        let elements = elements.collect::<Vec<_>>().join(",");
+        nft(&format!("add element inet {TABLE} s {{ {elements} }}"));
+        let sets = crate::KernelSets(Ok(socket.clone()));
+        let stall = std::sync::Once::new();
+        let deleted = sets.delete("s", |key| {
+            stall.call_once(|| std::thread::sleep(Duration::from_millis(100)));
+            key != [0; 4]
+        });
+        runtime.block_on(deleted).expect("a deletion");
+        let left = runtime.block_on(sets.keys("s")).expect("the keys");
+        assert_eq!(Vec::from_iter(left), [[0; 4]]);
+        let transactions = generation() - before;
+        assert!(transactions < 10, "{transactions} transactions");
+    });
+}
