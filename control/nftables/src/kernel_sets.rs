@@ -1,7 +1,7 @@
 //! Reads and changes the set elements that only the kernel knows, such as those that rules add.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
@@ -21,6 +21,8 @@ const EXPIRY_MARGINS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(4),
 ];
+/// The most dumps that one search for stale elements takes.
+const MAX_DUMPS: usize = 5;
 
 /// Access to the sets of Viaduct's table. It shares the writer's socket, so its deletions do not
 /// count as another program's changes.
@@ -34,11 +36,11 @@ impl KernelSets {
     ///
     /// If the kernel cannot be queried.
     pub async fn keys(&self, set: &str) -> Result<BTreeSet<Vec<u8>>, NftError> {
-        Ok(self.lifetimes(set).await?.into_keys().collect())
+        Ok(self.expiries(set).await?.into_keys().collect())
     }
 
-    /// Returns the keys of a set, each with the time until it expires.
-    async fn lifetimes(&self, set: &str) -> Result<BTreeMap<Vec<u8>, Duration>, NftError> {
+    /// Returns the keys of a set, each with the time at which it expires.
+    async fn expiries(&self, set: &str) -> Result<BTreeMap<Vec<u8>, Option<Instant>>, NftError> {
         let set = set.to_owned();
         let found = blocking(self.0.clone()?, move |socket| {
             socket.dump(
@@ -48,8 +50,9 @@ impl KernelSets {
                 |message, found| {
                     let elements = message.attributes().list(ELEMENT_LIST);
                     found.extend(elements.filter_map(|it| {
-                        let left = it.u64(ELEMENT_EXPIRATION).unwrap_or(u64::MAX);
-                        Some((it.value(ELEMENT_KEY)?.to_vec(), Duration::from_millis(left)))
+                        let left = it.u64(ELEMENT_EXPIRATION).map(Duration::from_millis);
+                        let expiry = left.and_then(|it| Instant::now().checked_add(it));
+                        Some((it.value(ELEMENT_KEY)?.to_vec(), expiry))
                     }));
                 },
             )
@@ -80,41 +83,50 @@ impl KernelSets {
     ///
     /// # Errors
     ///
-    /// If the kernel cannot be queried, or refuses.
+    /// If the kernel cannot be queried, or refuses, or if elements vanish during every attempt.
     pub async fn delete(
         &self,
         set: &str,
         is_stale: impl Fn(&[u8]) -> bool,
     ) -> Result<(), NftError> {
-        let mut stale = self.keys(set).await?;
-        stale.retain(|it| is_stale(it));
-        let mut result = self.delete_keys(set, stale.iter().cloned().collect()).await;
+        let mut result = self.delete_lasting(set, &is_stale, Duration::ZERO).await;
         // An element that has just expired fails the whole transaction.
         for margin in EXPIRY_MARGINS {
             if !matches!(&result, Err(NftError::Rejected { errno, .. }) if *errno == Errno::ENOENT as i32)
             {
                 break;
             }
-            result = self.delete_lasting(set, &stale, margin).await;
+            result = self.delete_lasting(set, &is_stale, margin).await;
             if result.is_ok() {
                 // The others expire meanwhile, unless a packet renews them.
                 tokio::time::sleep(margin).await;
-                result = self.delete_lasting(set, &stale, Duration::ZERO).await;
+                result = self.delete_lasting(set, &is_stale, Duration::ZERO).await;
             }
         }
         result
     }
 
-    /// Deletes those of `keys` that still exist, and do not expire within `margin`.
+    /// Deletes the stale elements that do not expire within `margin`.
     async fn delete_lasting(
         &self,
         set: &str,
-        keys: &BTreeSet<Vec<u8>>,
+        is_stale: &impl Fn(&[u8]) -> bool,
         margin: Duration,
     ) -> Result<(), NftError> {
-        let mut lasting = self.lifetimes(set).await?;
-        lasting.retain(|key, left| *left >= margin && keys.contains(key));
-        self.delete_keys(set, lasting.into_keys().collect()).await
+        // The kernel resumes a dump by position, so a garbage collection or a resize makes it skip
+        // elements, without an error. A dump that finds nothing new confirms the earlier ones.
+        let mut stale = BTreeMap::new();
+        for dump in 0..MAX_DUMPS {
+            let (found, known) = (self.expiries(set).await?, stale.len());
+            let is_empty = found.is_empty();
+            stale.extend(found.into_iter().filter(|(key, _)| is_stale(key)));
+            if is_empty || (dump > 0 && stale.len() == known) {
+                break;
+            }
+        }
+        let soon = Instant::now() + margin;
+        stale.retain(|_, expiry| expiry.is_none_or(|it| it > soon));
+        self.delete_keys(set, stale.into_keys().collect()).await
     }
 
     async fn delete_keys(&self, set: &str, keys: Vec<Vec<u8>>) -> Result<(), NftError> {
@@ -130,3 +142,6 @@ impl KernelSets {
         deleted.await?
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -17,6 +17,8 @@ mod model;
 mod needs;
 mod netlink;
 pub mod query;
+#[cfg(test)]
+mod testing;
 mod writer;
 
 pub use backlog::UPDATE_TIMEOUT;

@@ -1,40 +1,16 @@
 //! Writes tables to a real kernel, each test in a network namespace of its own, and reads them back
 //! with `nft`.
 
-use std::io::Write as _;
 use std::net::IpAddr;
-use std::process::{Command, Stdio};
 
 use ipnet::IpNet;
-use nix::sched::{CloneFlags, unshare};
 
 use super::*;
 use crate::Field::{Daddr, Dport, Mark};
+use crate::testing::{in_namespace, nft};
 use crate::{Chain, Element, Family, Hook, Key, ListSet, Rule, Value, Verdict};
 
 const V4: Family = Family::V4;
-
-/// Runs `test` on a thread that has a new network namespace, with a socket in that namespace.
-fn in_namespace<T: Send>(test: impl FnOnce(&NftSocket) -> T + Send) -> T {
-    crate::needs::root();
-    let thread = || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
-        test(&NftSocket::open().expect("a socket"))
-    };
-    std::thread::scope(|scope| scope.spawn(thread).join().expect("the test passes"))
-}
-
-/// Runs an `nft` script, and returns its output.
-fn nft(script: &str) -> String {
-    let mut command = Command::new("nft");
-    command.args(["-f", "-"]).stdin(Stdio::piped());
-    let mut child = command.stdout(Stdio::piped()).spawn().expect("nft runs");
-    let input = child.stdin.take();
-    (input.expect("a pipe").write_all(script.as_bytes())).expect("nft reads");
-    let output = child.wait_with_output().expect("nft ends");
-    assert!(output.status.success(), "{script}");
-    String::from_utf8(output.stdout).expect("text")
-}
 
 /// Lists the kernel's chains, sets and elements, sorted, because they are listed in order of creation.
 fn listing() -> Vec<String> {
@@ -203,51 +179,5 @@ fn a_bad_table_names_its_fault_and_changes_nothing() {
             assert!(error.to_string().starts_with(expected), "{error}");
             assert_eq!(listing(), before);
         }
-    });
-}
-
-#[test]
-fn deleting_elements_that_expire_meanwhile_takes_few_transactions() {
-    let generation = || -> u32 {
-        let arguments = ["--echo", "--handle", "add", "counter", "inet", TABLE];
-        let name = format!("c{}", nft("list counters").len());
-        let output = Command::new("nft").args(arguments).arg(name).output();
-        let text = String::from_utf8(output.expect("nft runs").stdout).expect("text");
-        let number = text.split("new generation ").nth(1).expect(&text);
-        (number.split(' ').next().and_then(|it| it.parse().ok())).expect(&text)
-    };
-    in_namespace(|socket| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("a runtime");
-        // A dump can miss elements during a resize or a garbage collection.
-        let set = "type mark; flags timeout; size 16384; gc-interval 1h;";
-        nft(&format!(
-            "add table inet {TABLE}\nadd set inet {TABLE} s {{ {set} }}"
-        ));
-        let before = generation();
-        // One element expires every 5 ms. Those between them last, and only 0 is not stale.
-        let timeout = |key| {
-            if key % 2 == 0 {
-                600_000
-            } else {
-                key * 5 / 2 + 9
-            }
-        };
-        let elements = (0..8000).map(|key: u32| format!("{key} timeout {}ms", timeout(key)));
-        let elements = elements.collect::<Vec<_>>().join(",");
-        nft(&format!("add element inet {TABLE} s {{ {elements} }}"));
-        let sets = crate::KernelSets(Ok(socket.clone()));
-        let stall = std::sync::Once::new();
-        let deleted = sets.delete("s", |key| {
-            stall.call_once(|| std::thread::sleep(Duration::from_millis(100)));
-            key != [0; 4]
-        });
-        runtime.block_on(deleted).expect("a deletion");
-        let left = runtime.block_on(sets.keys("s")).expect("the keys");
-        assert_eq!(Vec::from_iter(left), [[0; 4]]);
-        let transactions = generation() - before;
-        assert!(transactions < 10, "{transactions} transactions");
     });
 }
