@@ -31,4 +31,4 @@ configMapGenerator:
 images:
   - name: viaduct
     newName: localhost/viaduct
-    newTag: 0.3.0
+    newTag: 0.4.0

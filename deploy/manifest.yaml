@@ -142,7 +142,7 @@ spec:
       terminationGracePeriodSeconds: 20
       initContainers:
         - name: mount-bpffs
-          image: "localhost/viaduct:0.3.0"
+          image: "localhost/viaduct:0.4.0"
           imagePullPolicy: IfNotPresent
           args: [mount-bpffs]
           securityContext:
@@ -155,7 +155,7 @@ spec:
               mountPropagation: Bidirectional
       containers:
         - name: viaduct
-          image: "localhost/viaduct:0.3.0"
+          image: "localhost/viaduct:0.4.0"
           imagePullPolicy: IfNotPresent
           args: [run, --config=/etc/viaduct/viaduct.toml, --install-cni]
           terminationMessagePolicy: FallbackToLogsOnError
