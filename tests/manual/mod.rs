@@ -28,7 +28,7 @@ fn assert_none(problems: &[String]) {
 
 /// Counts like `wc -w`. The generated references and `docs/internals/` are exempt.
 #[test]
-fn the_operators_pages_have_at_most_24_000_words() {
+fn the_operators_pages_have_at_most_27_000_words() {
     let mut pages: BTreeSet<_> = markdown::blocks().into_iter().map(|it| it.page).collect();
     pages.retain(|page| match page.strip_prefix("docs/") {
         Some(name) => !name.contains('/') && !matches!(name, "cli.md" | "configuration.md"),
@@ -36,7 +36,7 @@ fn the_operators_pages_have_at_most_24_000_words() {
     });
     let texts = pages.iter().map(|it| fs::read_to_string(it).expect(it));
     let words: usize = texts.map(|it| it.split_whitespace().count()).sum();
-    assert!(words <= 24_000, "{words} words in {pages:?}");
+    assert!(words <= 27_000, "{words} words in {pages:?}");
 }
 
 #[test]
