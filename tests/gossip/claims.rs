@@ -71,14 +71,26 @@ fn moved_pod_is_reachable_on_its_new_node() {
     );
     let (succeeded, output) = others[0].command(&add.replace("--moved ", ""));
     assert!(!succeeded && output.contains("`moved = true`"), "{output}");
-    others[0].assert_command(&add);
+    let (succeeded, output) = others[0].command(&add);
+    assert!(
+        !succeeded && output.contains("which has not delegated"),
+        "{output}"
+    );
+    // The configuration file is not refused, but the other nodes ignore the claim.
+    let claim = format!(
+        "[[pods]]\nnetwork = \"default\"\ninterface = \"veth-mov\"\nmoved = true\naddresses = [\"{}\", \"{}\"]\n",
+        mover.v4(),
+        mover.v6()
+    );
+    others[0].reload(|text| text + &claim);
     let query = format!("routes {}", mover.v4());
-    wait_for("its claim to be received", || {
-        others[1]
-            .command(&query)
-            .1
-            .contains("which has not delegated")
-    });
+    let is_claimed = || {
+        let (_, output) = others[1].command(&query);
+        output.contains("which has not delegated")
+    };
+    wait_for("its claim to be received", is_claimed);
+    others[0].reload(|text| text.replace(&claim, ""));
+    wait_for("its claim to be withdrawn", || !is_claimed());
     let pod = format!(
         "[[pods]]\nnetwork = \"default\"\ninterface = \"veth-mov\"\naddresses = [\"{}\", \"{}\"]\n",
         mover.v4(),
@@ -96,6 +108,7 @@ fn moved_pod_is_reachable_on_its_new_node() {
         assert!(text.contains(&pod), "{text}");
         text.replace(&pod, "") + &delegations
     });
+    wait_for("the delegation to arrive", || others[0].command(&add).0);
     for agent in [&first, &others[1]] {
         wait_for("the routes to the pod's new node", || {
             singles

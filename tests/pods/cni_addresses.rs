@@ -119,6 +119,31 @@ fn moved_container_keeps_its_address() {
             assert_eq!(from.ping(address, 3, 56), 3, "{address}");
         }
     };
+    let brings = |agent| at(agent).with(json!({ "runtimeConfig": { "ips": moving } }));
+    let refuses = |runtime: Runtime, container: &Container, why: &str| {
+        let (_, text) = runtime.call("ADD", container).failed();
+        assert!(text.contains(why), "{text}");
+    };
+    let twin = Container::new(&there);
+    let undelegated = "which has not delegated it";
+    refuses(brings(&new), &twin, undelegated);
+    for (address, why) in [
+        (&*moving[0], undelegated),
+        ("10.244.9.9", "no node's prefix"),
+    ] {
+        let by_arguments = Container {
+            arguments: format!("IgnoreUnknown=1;IP={address}"),
+            ..twin.clone()
+        };
+        refuses(at(&new), &by_arguments, why);
+    }
+    let ipam = json!({
+        "type": "host-local", "dataDir": bed.directory.path().join("addresses"),
+        "ranges": [[{ "subnet": "10.244.1.0/24" }]],
+    });
+    let by_plugin = at(&new).with(json!({ "cniVersion": "1.0.0", "ipam": ipam }));
+    refuses(by_plugin, &twin, undelegated);
+    assert_no_container_state(&nodes[1]);
     reached(&client);
     reached(&stays);
     at(&home).del(&Container::new(&mover));
@@ -129,9 +154,11 @@ fn moved_container_keeps_its_address() {
     };
     let delegations = singles.each_ref().map(delegation).concat();
     home.reload(|text| text + &delegations);
-    let brings = at(&new).with(json!({ "runtimeConfig": { "ips": moving } }));
-    let result = brings.add(&Container::new(&there));
-    assert_eq!(addresses(&result), moving);
+    wait_for("the delegation to arrive", || {
+        let added = brings(&new).call("ADD", &twin);
+        added.success && addresses(&added.json) == moving
+    });
+    refuses(brings(&home), &Container::new(&mover), "is delegated to");
     for agent in [&home, &third] {
         wait_for("the routes to the container's new node", || {
             singles

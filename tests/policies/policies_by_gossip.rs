@@ -173,14 +173,19 @@ fn labels_count_for_a_nodes_own_addresses() {
     cluster.add_pod(db, "--namespace shop --label app=db");
     cluster.add_pod(web, "--namespace shop --label app=web");
     // This address is outside the node's prefixes, and is not delegated to it.
-    let (done, output) = cluster.agents[0].command(
-        "port add --interface veth-other --address 10.244.2.9 --moved --namespace shop --label app=web",
-    );
-    assert!(done, "{output}");
+    let claim = "[[pods]]\ninterface = \"veth-other\"\naddresses = [\"10.244.2.9\"]\nmoved = true\n\
+                 namespace = \"shop\"\nlabels = { app = \"web\" }\n";
+    let has_claim = || {
+        let mut ports = cluster.agents[0].ports().ports.into_iter();
+        ports.any(|it| it.interface.as_deref() == Some("veth-other"))
+    };
+    cluster.agents[0].reload(|text| text + claim);
+    wait_for("the pod to be added", has_claim);
     cluster.await_reachability("the policy to be enforced", [true, false]);
     let (_, output) = cluster.agents[1].command(&format!("policy why 10.244.2.9 {} 8080", db.v4()));
     assert!(output.starts_with("denied: 10.244.2.9 "), "{output}");
-    cluster.remove_pod(other);
+    cluster.agents[0].reload(|text| text.replace(claim, ""));
+    wait_for("the pod to be removed", || !has_claim());
     // A Pod object in the first node's manifests supplies the labels.
     let object = |app: &str| {
         format!(

@@ -41,6 +41,7 @@ pub(crate) use self::handle::{ChangeRequest, ContainerRequest, OrchestratorHandl
 use crate::egress::Egress;
 use crate::gossip::announcer::{GOSSIP_STOPPED, NodeAdvertiser};
 use crate::gossip::peers;
+use crate::state::admission::Admission;
 use crate::state::desired::{DesiredState, RepeatedAdd, parse_entry};
 use crate::state::local_pods;
 use crate::state::merge::{MergeResult, MissingVteps, is_annotated};
@@ -307,12 +308,26 @@ impl Orchestrator {
     }
 
     async fn validate_and_apply(&mut self, change: DesiredState) -> anyhow::Result<()> {
+        self.admit(&change)?;
         // An entry from a command may conflict with the existing desired state.
         let merged = self.merged_with(&change);
         if let Some(refused) = merged.newly_rejected(&self.state.merged) {
             anyhow::bail!("{}: {}", refused.what, refused.why);
         }
         self.apply_change(change).await
+    }
+
+    /// Fails if `change` gives a pod another node's address.
+    fn admit(&self, change: &DesiredState) -> anyhow::Result<()> {
+        let nodes = self.gossip.as_ref().map(|(_, nodes)| nodes.borrow());
+        let admission = Admission {
+            desired: &self.state.desired,
+            merged: &self.state.merged.wanted,
+            own: self.announcer.underlay_addresses(),
+            nodes: nodes.as_deref(),
+            cluster: self.state.cluster.as_ref().map(|it| &*it.cluster),
+        };
+        admission.check(change)
     }
 
     /// Writes the checkpoint file. If the write fails, the change that was just applied stays in

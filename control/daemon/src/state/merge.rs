@@ -184,7 +184,8 @@ fn with_inherited(
     wanted
 }
 
-fn sources(
+/// Collects the input of the merge.
+pub(super) fn sources(
     desired: &DesiredState,
     own: UnderlayAddresses,
     nodes: Option<&GossipNodes>,

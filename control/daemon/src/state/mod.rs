@@ -2,6 +2,7 @@
 //! CNI calls. This module checkpoints those entries and merges them with the routes and pods of
 //! other nodes.
 
+pub(crate) mod admission;
 pub(crate) mod checkpoint;
 pub(crate) mod desired;
 pub(crate) mod local_pods;

@@ -58,12 +58,12 @@ pub(super) struct PrefixOwnership<'a> {
 
 impl<'a> Merger<'a> {
     /// Decides which node owns each announced prefix and each address of a pod that has moved
-    /// between nodes. Adds the resulting routes.
+    /// between nodes. Adds the resulting routes, and returns the owners.
     pub(super) fn resolve_claims(
         &mut self,
         statics: &StaticReservations,
         parts: &[NetworkMember<'a>],
-    ) {
+    ) -> PrefixOwnership<'a> {
         let mut ownership = PrefixOwnership {
             allowed: NetworkAllowlists::new(self.sources, self.secondary_rules),
             claimed: statics.prefix_owners.clone(),
@@ -83,6 +83,7 @@ impl<'a> Merger<'a> {
         }
         self.resolve_moved_pods(parts, &mut ownership);
         self.add_learned_routes(parts, &ownership);
+        ownership
     }
 
     /// Reports each of this node's own prefixes that the allowlists do not permit this node to

@@ -30,6 +30,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use viaduct_gossip::{ClaimAges, GossipNodeState, NodeRecord, PrefixClaim, RecordContent};
 
+use self::addresses::NetworkMember;
+use self::static_entries::StaticReservations;
 use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses};
 
 pub use self::node_addresses::MAX_ADDED_ADDRESSES;
@@ -319,6 +321,34 @@ impl Merger<'_> {
 /// on the order of the announcements.
 #[must_use]
 pub fn merge(sources: &Sources) -> (MergedState, Vec<RejectedEntry>) {
+    with_merger(sources, |mut merger, fixed, parts| {
+        merger.resolve_claims(fixed, parts);
+        merger.add_node_addresses();
+        merger.rejected.sort();
+        merger.rejected.dedup();
+        (merger.merged, merger.rejected)
+    })
+}
+
+/// Returns the reason why the other nodes would not route `address` to this node, if a pod with
+/// that address moved here. `sources` must not have the pod yet.
+#[must_use]
+pub fn check_move(sources: &Sources, network: usize, address: IpAddr) -> Option<String> {
+    with_merger(sources, |mut merger, fixed, parts| {
+        let mut announced = merger.sources.announced.iter();
+        let Some(me) = announced.position(|it| it.name() == sources.node) else {
+            return Some("only gossip can delegate it to this node".to_owned());
+        };
+        let ownership = merger.resolve_claims(fixed, parts);
+        merger.check_moved_pod(me, network, address.into(), parts, &ownership)
+    })
+}
+
+/// Merges the static entries and the nodes' addresses, and leaves the prefixes to `finish`.
+fn with_merger<T>(
+    sources: &Sources,
+    finish: impl for<'a> FnOnce(Merger<'a>, &StaticReservations, &[NetworkMember<'a>]) -> T,
+) -> T {
     let cluster = sources.cluster.as_ref();
     let all = cluster.map(|nodes| sources.with_cluster(nodes));
     let (all, refused) = all
@@ -334,9 +364,5 @@ pub fn merge(sources: &Sources) -> (MergedState, Vec<RejectedEntry>) {
     merger.merge_pods();
     let fixed = merger.merge_static_routes();
     let parts = merger.resolve_members(&fixed);
-    merger.resolve_claims(&fixed, &parts);
-    merger.add_node_addresses();
-    merger.rejected.sort();
-    merger.rejected.dedup();
-    (merger.merged, merger.rejected)
+    finish(merger, &fixed, &parts)
 }

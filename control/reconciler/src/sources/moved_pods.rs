@@ -36,7 +36,7 @@ impl<'a> Merger<'a> {
         }
         moved.sort_by_key(|(rank, network, prefix, _)| (*rank, *network, *prefix));
         for (_, network, prefix, part) in moved {
-            if let Some(why) = self.check_moved_pod(part, prefix, parts, ownership) {
+            if let Some(why) = self.check_moved_pod(part.node, network, prefix, parts, ownership) {
                 self.reject_announced(part.node, &prefix, why);
                 continue;
             }
@@ -50,26 +50,24 @@ impl<'a> Merger<'a> {
     }
 
     /// Returns the reason for rejecting the announcement that the pod with `prefix` has moved to
-    /// another node. Returns `None` if the announcement is accepted.
-    fn check_moved_pod(
+    /// `node`, in the network with this `index`. Returns `None` if the announcement is accepted.
+    pub(super) fn check_moved_pod(
         &self,
-        part: &NetworkMember<'_>,
+        node: usize,
+        index: usize,
         prefix: IpNet,
         parts: &[NetworkMember<'a>],
         ownership: &PrefixOwnership<'_>,
     ) -> Option<String> {
-        let network = self.sources.networks.get(part.network)?;
-        let (claimed, moved) = (
-            ownership.claimed.get(part.network)?,
-            ownership.moved.get(part.network)?,
-        );
-        let allowed = ownership.allowed.for_network(part.network);
-        let me = PrefixOwner::Node(part.node);
+        let network = self.sources.networks.get(index)?;
+        let (claimed, moved) = (ownership.claimed.get(index)?, ownership.moved.get(index)?);
+        let allowed = ownership.allowed.for_network(index);
+        let me = PrefixOwner::Node(node);
         if !(network.cluster_prefixes.iter()).any(|cluster| cluster.contains(&prefix)) {
             return Some("it lies outside the cluster's prefixes".to_owned());
         }
         // Both nodes claim the pod, and one of them may be out of date.
-        if self.is_local_pod(part.network, prefix) {
+        if self.is_local_pod(index, prefix) {
             return Some("a pod on this node uses it".to_owned());
         }
         let mut others = moved
@@ -90,7 +88,7 @@ impl<'a> Merger<'a> {
                     "it contains {other} of {}",
                     self.describe_owner(owner)
                 )),
-                None if allowed.grant(self.node_name(part.node), prefix).is_some() => None,
+                None if allowed.grant(self.node_name(node), prefix).is_some() => None,
                 None => Some("it lies in no node's prefix".to_owned()),
             };
         };
@@ -111,19 +109,16 @@ impl<'a> Merger<'a> {
             PrefixOwner::Local => (self.sources.file.delegations.iter())
                 .chain(&self.sources.command.delegations)
                 .any(|d| {
-                    d.network == part.network
-                        && d.prefix.contains(&prefix)
-                        && d.to == self.node_name(part.node)
+                    d.network == index && d.prefix.contains(&prefix) && d.to == self.node_name(node)
                 }),
             _ => parts.iter().any(|of| {
                 let mut delegated = of.announced.delegated.iter();
                 PrefixOwner::Node(of.node) == owner
-                    && of.network == part.network
-                    && delegated
-                        .any(|d| d.prefix.contains(&prefix) && d.to == self.node_name(part.node))
+                    && of.network == index
+                    && delegated.any(|d| d.prefix.contains(&prefix) && d.to == self.node_name(node))
             }),
         };
-        let mine = allowed.grant(self.node_name(part.node), prefix);
+        let mine = allowed.grant(self.node_name(node), prefix);
         let theirs = allowed.grant(&allowlist_name(self, owner), prefix);
         let narrower = mine.is_some_and(|mine| {
             theirs.is_none_or(|theirs| mine.prefix_len() > theirs.prefix_len())

@@ -83,6 +83,10 @@ pub(crate) fn exhaustion_message(state: &StateSnapshot, network: usize, v4: bool
     )
 }
 
+/// The number of a delegation's addresses that the allocator skips. An ADD that gets a later one is
+/// refused, and the runtime's next attempt gets the following address.
+const MAX_SKIPPED: usize = 4096;
+
 /// Returns the pod addresses in use in a network, including those of pods that have moved to other
 /// nodes.
 pub(crate) fn addresses_in_use(state: &StateSnapshot, network: usize) -> HashSet<IpAddr> {
@@ -97,11 +101,10 @@ pub(crate) fn addresses_in_use(state: &StateSnapshot, network: usize) -> HashSet
         }
     }
     let moved = config.delegations.iter().filter(|it| it.network == network);
-    taken.extend(
-        moved
-            .filter(|it| it.prefix.prefix_len() == it.prefix.max_prefix_len())
-            .map(|it| it.prefix.addr()),
-    );
+    for prefix in moved.map(|it| it.prefix) {
+        taken.extend([prefix.network(), prefix.broadcast()]);
+        taken.extend(prefix.hosts().take(MAX_SKIPPED));
+    }
     // The node may still run pods that another CNI plugin connected.
     if network == 0 {
         taken.extend(pod_addresses(&state.pods));
