@@ -10,10 +10,10 @@ cargo_test() { # CARGO_ARGUMENT... -- TEST_ARGUMENT...
 }
 
 mixed() { # [COMMIT]
-    local commit=${1:-6af81c4} names
+    local commit=${1:-301a4f9d} names
     local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback
-        [382db6d2]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation lifecycle memif::commands")
-    [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [6af81c4|3883fc4f|382db6d2]"
+        [301a4f9d]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation lifecycle memif::commands")
+    [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [301a4f9d|3883fc4f|6af81c4]"
     read -ra names <<<"${tests[$commit]}"
     [ -n "${VIADUCT_RELEASED:-}" ] || debug_released "$commit"
     VIADUCT_RELEASED=${VIADUCT_RELEASED:-$PWD/target/released-$commit/target/debug/viaduct} tests/runner.py --ignored "${names[@]}"

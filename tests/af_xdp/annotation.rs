@@ -152,7 +152,7 @@ fn an_api_servers_annotation_applies_and_outlasts_the_server() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 382db6d2: ./dev test mixed 382db6d2"]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn a_rollback_keeps_annotated_pods_and_their_cache() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     annotate_containers(Some(released));
@@ -210,11 +210,9 @@ fn annotate_containers(released: Option<String>) {
 
     if released.is_some() {
         agent.stop();
-        agent.edit_config(ALLOWED, "");
         agent.program = released;
         agent.start();
-        let (pod, interface, _) = &pods[0];
-        await_datapath(&agent, (pod, interface.as_str()), to, FAST_PATH);
+        check(&agent);
         // Only the cache has the labels.
         assert!(agent.query("ports").to_string().contains("annotated"));
     }

@@ -6,7 +6,7 @@ import viaduct
 from machines import Failure
 
 # The releases that have a Helm chart, oldest first.
-CHARTS = ("3883fc4f", "382db6d2")
+CHARTS = ("3883fc4f", "382db6d2", "301a4f9d")
 
 
 def git(*arguments):

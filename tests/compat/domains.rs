@@ -1,4 +1,5 @@
-//! A node with Cilium's policies, learned addresses and a BGP peer restarts on a release's state.
+//! A node with Cilium's policies, learned addresses, a BGP peer and an egress IP restarts on a
+//! release's state.
 
 use std::fs::{self, File};
 use std::time::UNIX_EPOCH;
@@ -18,6 +19,14 @@ pub(super) fn node(release: &Release) {
     // The agent renews the addresses that were valid when the file was last modified.
     let dated = File::open(agent.file("domains")).and_then(|it| it.set_modified(UNIX_EPOCH));
     dated.expect("a modification time");
+    // A fresh claim would have epoch 1. The choice of a deleted pod makes the agent rewrite the file.
+    let egress = release.has("node-i/node-i.egress").then(|| {
+        let text = release.text("node-i/node-i.egress");
+        let text = text.replace("\"epoch\":1", "\"epoch\":7");
+        let stale = r#""choices":[["10.244.9.99","partner",1],"#;
+        agent.install("egress", text.replace(r#""choices":["#, stale));
+        parse(&text)
+    });
     let originals = install_sysctls(release, &agent);
 
     // A node that is not ready announces only the stored prefixes. It rewrites the file, because
@@ -38,6 +47,11 @@ pub(super) fn node(release: &Release) {
         let rules = agent.host.run("nft list ruleset");
         learned.iter().all(|it| rules.contains(string(&it[3])))
     });
+    if let Some(egress) = egress {
+        let stored = || fs::read_to_string(agent.file("egress")).expect("a file");
+        wait_for("the claims to be stored", || !stored().contains(".99"));
+        assert_kept(".egress", &egress, &parse(&stored()));
+    }
     let reports = release.json("node-i/reports.json");
     for (words, recorded) in reports.as_object().expect("reports") {
         agent.assert_reports(words, recorded);

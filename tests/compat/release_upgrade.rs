@@ -1,4 +1,4 @@
-//! Upgrades running nodes from release 6af81c4 or 382db6d2, which `./dev test mixed` builds.
+//! Upgrades running nodes from the release that `./dev test mixed` builds.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -51,7 +51,7 @@ fn service_replies(client: &UdpSocket, backend: &UdpSocket) -> bool {
 }
 
 #[test]
-#[ignore = "needs the binary of release 6af81c4: ./dev test mixed"]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn a_node_of_the_release_keeps_its_service_and_policy_connections() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     let mut bed = Testbed::new();

@@ -196,8 +196,8 @@ pub(super) fn cluster_cache(release: &Release, name: &str) {
         counters: Arc::default(),
         all_pods: false,
         cilium_policies: true,
-        egress_gateways: false,
-        host_policies: false,
+        egress_gateways: true,
+        host_policies: true,
     };
     let (_own, own) = tokio::sync::watch::channel(DesiredStatus::default());
     let state = watch(options, own).expect("a watcher").borrow().clone();
@@ -215,6 +215,8 @@ pub(super) fn cluster_cache(release: &Release, name: &str) {
         "CiliumClusterwide": by_name(&cluster.cilium.clusterwide),
         "CiliumCidrGroup": by_name(&cluster.cilium.cidr_groups),
         "CiliumWatched": cluster.cilium.is_watched,
+        "EgressPolicy": by_name(&cluster.egress.policies),
+        "EgressWatched": cluster.egress.is_watched,
     });
 
     // A deleted object is null in the file, and must be absent from `loaded`.

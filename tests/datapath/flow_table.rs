@@ -356,7 +356,7 @@ fn an_agent_without_the_table_imports_the_open_connections() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 3883fc4f: ./dev test mixed 3883fc4f"]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn idle_flows_survive_upgrades_and_a_rollback() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     idle_flows_survive(&[Some(&released), None, Some(&released), None], drop);

@@ -51,7 +51,7 @@ fn a_running_cluster_turns_encryption_on_and_off() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 6af81c4: ./dev test mixed"]
+#[ignore = "needs the binary of release 6af81c4: ./dev test mixed 6af81c4"]
 fn a_node_of_the_release_without_encryption_joins_and_is_upgraded() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     let (mut pair, wire) = rig::pair(|bed, node, pod| {

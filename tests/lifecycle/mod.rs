@@ -157,7 +157,7 @@ fn cordon_moves_layer2_without_gossip() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 382db6d2: ./dev test mixed 382db6d2"]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn upgrade_from_the_release() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     for (announcement, forwarding) in [(Announcement::Bgp { bfd: false }, "snat"), (LAYER2, "dsr")]

@@ -251,7 +251,7 @@ fn young_connections_are_exported_and_imported() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 3883fc4f: ./dev test mixed 3883fc4f"]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn young_connections_survive_upgrades_and_a_rollback() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     young_connections_survive(&[Some(&released), None]);

@@ -382,7 +382,7 @@ def record_manifests() -> None:
 
 
 def record_domains(api: ApiServer) -> None:
-    """Records `.domains`, `.bgp`, a `.history` with records, and Cilium's kinds in `.cluster`, on node-i."""
+    """Records `.domains`, `.bgp`, `.egress`, a `.history` with records, and Cilium's kinds in `.cluster`."""
     api.load(yaml.safe_load((HERE / "domains.yaml").read_text()))
     name_server = subprocess.Popen([sys.executable, HERE.parents[1] / "common/name_server.py"])
     node = Node(9, (HERE / "domains.toml").read_text(), "")
@@ -408,6 +408,7 @@ def record_domains(api: ApiServer) -> None:
         run("nsenter --net=/run/netns/app bash", input=f"echo >/dev/udp/203.0.113.{host}/443")
     wait_for("the history", lambda: has_stored("history", "203.0.113.78"))
     wait_for("the BGP prefixes", lambda: has_stored("bgp", "10.244.9.0/24"))
+    wait_for("the egress claim", lambda: has_stored("egress", "epoch"))
     node.save()
     node.stop()
     name_server.terminate()

@@ -33,7 +33,7 @@ fn an_added_pod_has_memif_also_after_a_restart() {
 }
 
 #[test]
-#[ignore = "needs the binary of release 382db6d2: ./dev test mixed 382db6d2"]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn a_rollback_keeps_an_added_pod() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     add_and_restart(Some(released));
@@ -64,11 +64,11 @@ fn add_and_restart(released: Option<String>) {
 
     if released.is_some() {
         agent.stop();
-        agent.edit_config(MEMIF_CONFIG, "");
+        pod.namespace.await_no_memif_tap();
         agent.program = released;
         agent.start();
         // Only the checkpoint has the name.
         assert!(agent.query("ports").to_string().contains(NAME));
-        near.namespace.await_ping(&pod.v4());
+        check(&agent);
     }
 }
