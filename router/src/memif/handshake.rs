@@ -1,21 +1,18 @@
 //! The server's side of the handshake: checks a client's messages, regions and rings.
 
+use std::io::ErrorKind;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::leases::Leases;
+use super::budget::Budget;
 use super::message::Message;
 use super::region::Region;
 use super::ring::{COOKIE, MAX_LOG2_SIZE, Ring};
 
 const MAX_REGIONS: u16 = 8;
 const MAX_RINGS: u16 = 16;
-/// One connection may use this fraction of the node's budget.
-const BUDGET_SHARES: u64 = 4;
-/// One connection's lease tables may use this fraction of the free budget.
-const LEASE_SHARES: u64 = 8;
 
 pub(super) const HELLO: Message = Message::Hello {
     max_region: MAX_REGIONS - 1,
@@ -33,17 +30,11 @@ impl Disconnect {
     }
 }
 
-/// The bytes of all clients' regions and lease tables. The agent is charged for each shared page
-/// that it touches first.
-#[derive(Debug)]
-pub(super) struct Budget {
-    pub(super) limit: u64,
-    pub(super) used: AtomicU64,
-}
-
-/// One connection's state. It holds its part of the budget until it is dropped.
+/// One connection's state. Its lease tables count in the budget until it is dropped.
 pub(super) struct Handshake<'a> {
     budget: &'a Budget,
+    /// The pod's network namespace.
+    pod: &'a Path,
     pub(super) region_bytes: u64,
     lease_bytes: u64,
     pub(super) client: Option<String>,
@@ -55,9 +46,10 @@ pub(super) struct Handshake<'a> {
 }
 
 impl<'a> Handshake<'a> {
-    pub(super) const fn new(budget: &'a Budget) -> Self {
+    pub(super) const fn new(budget: &'a Budget, pod: &'a Path) -> Self {
         Self {
             budget,
+            pod,
             region_bytes: 0,
             lease_bytes: 0,
             client: None,
@@ -141,12 +133,8 @@ impl<'a> Handshake<'a> {
 
     /// Charges the budget for `tables` lease tables, and returns the number of slots in each.
     pub(super) fn reserve_leases(&mut self, tables: usize) -> u16 {
-        let (Budget { limit, used }, tables, mut slots) = (self.budget, tables as u64, 0);
-        let _ = used.fetch_update(Relaxed, Relaxed, |it| {
-            slots = Leases::slots_within((limit - it) / LEASE_SHARES / tables);
-            self.lease_bytes = tables * u64::from(slots) * Leases::SLOT_BYTES;
-            Some(it + self.lease_bytes)
-        });
+        let slots;
+        (slots, self.lease_bytes) = self.budget.reserve_leases(tables as u64);
         slots
     }
 
@@ -157,40 +145,24 @@ impl<'a> Handshake<'a> {
                 "too many regions, or not in order",
             ));
         }
-        let Budget { limit, used } = self.budget;
-        if size > limit / BUDGET_SHARES - self.region_bytes {
-            return Err(Disconnect::new(
-                "over-budget",
-                "the regions exceed a quarter of memif.memory_mb",
-            ));
-        }
-        // A client leaves as much as it takes, so a few large ones cannot shut out the small ones.
-        used.fetch_update(Relaxed, Relaxed, |it| {
-            Some(it + size).filter(|it| it + self.region_bytes + size <= *limit)
-        })
-        .map_err(|_| {
-            Disconnect::new(
-                "over-budget",
-                "the regions exceed half of the free memif.memory_mb",
-            )
+        let region = Region::map(file.as_fd(), size);
+        let region = region.map_err(|e| Disconnect::new("bad-region", e))?;
+        let charged = self.budget.charge(self.pod, file.as_fd(), size);
+        charged.map_err(|e| match e.kind() {
+            ErrorKind::QuotaExceeded => Disconnect::new("over-budget", e),
+            _ => Disconnect::new(
+                "set-up-failed",
+                format!("inotify cannot watch a region: {e}"),
+            ),
         })?;
         self.region_bytes += size;
-        let region = Region::map(file.as_fd(), size);
-        self.regions
-            .push(region.map_err(|e| Disconnect::new("bad-region", e))?);
+        self.regions.push(region);
         Ok(())
     }
 }
 
 impl Drop for Handshake<'_> {
     fn drop(&mut self) {
-        self.shared
-            .as_deref()
-            .unwrap_or_default()
-            .iter()
-            .for_each(Region::discard);
-        self.budget
-            .used
-            .fetch_sub(self.region_bytes + self.lease_bytes, Relaxed);
+        self.budget.release_leases(self.lease_bytes);
     }
 }

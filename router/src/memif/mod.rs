@@ -3,11 +3,13 @@
 //! This is version 2.0 of the protocol of VPP and DPDK, in Ethernet mode. The agent is the server,
 //! and trusts nothing that the client sends or shares.
 //!
-//! - `server` runs one thread per port, which accepts a client and checks its `handshake`.
+//! - `server` runs one thread per port, which accepts a client and checks its `handshake`
+//!   against the node's `budget`.
 //! - Each worker gets a `link` with its share of the `ring`s.
 //! - A packet takes the pod's *ordinary path*, through its veth (`ordinary_path`), unless the flow
 //!   table has granted the worker a lease on its flow (`leases`).
 
+mod budget;
 mod client;
 mod flow_id;
 mod handshake;

@@ -4,7 +4,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use rustix::fs::{SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, fstatfs};
+use rustix::fs::{SealFlags, fcntl_get_seals, fstat, fstatfs};
 
 /// A mapping that the peer can write at any time, so only raw pointers and atomics access it.
 #[derive(Debug)]
@@ -42,23 +42,13 @@ impl Region {
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let region = Self {
+        // A transparent huge page would cost the agent more than the budget has counted.
+        // SAFETY: the range is the new mapping, and the advice does not change its contents.
+        unsafe { libc::madvise(start, len, libc::MADV_NOHUGEPAGE) };
+        Ok(Self {
             start: start.cast(),
             len,
-        };
-        // A write seal would defeat `discard`.
-        let _ = fcntl_add_seals(file, SealFlags::SEAL);
-        if fcntl_get_seals(file)? & (SealFlags::SEAL | SealFlags::FUTURE_WRITE) != SealFlags::SEAL {
-            return Err(io::Error::other("a region must stay writable"));
-        }
-        Ok(region)
-    }
-
-    /// Frees the pages. Those that this process touched first would otherwise count as its memory
-    /// for as long as the peer keeps the file.
-    pub(super) fn discard(&self) {
-        // SAFETY: the range is this mapping, whose contents may change at any time.
-        unsafe { libc::madvise(self.start.cast(), self.len, libc::MADV_REMOVE) };
+        })
     }
 
     /// Returns the address of a range, if it is within the region.

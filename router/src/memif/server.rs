@@ -19,7 +19,8 @@ use rustix::fs::stat;
 use socket2::{Domain, SockAddr, Socket, Type};
 use viaduct_fib::PortId;
 
-use super::handshake::{Budget, Disconnect, HELLO, Handshake};
+use super::budget::Budget;
+use super::handshake::{Disconnect, HELLO, Handshake};
 use super::interrupt::Interrupter;
 use super::leases::Leases;
 use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender};
@@ -75,13 +76,9 @@ impl MemifServer {
         inboxes: Vec<Arc<LinkInbox>>,
         programs: Result<Vec<Arc<LeaseProgram>>, String>,
     ) -> Self {
-        let budget = Budget {
-            limit,
-            used: 0.into(),
-        };
         Self {
             node: Arc::new(Node {
-                budget,
+                budget: Budget::new(limit),
                 inboxes,
                 programs,
             }),
@@ -258,8 +255,7 @@ impl PortThread {
             {
                 continue;
             }
-            // It outlasts the pause, in which the client stops using its regions.
-            let mut handshake = Handshake::new(&self.node.budget);
+            let mut handshake = Handshake::new(&self.node.budget, &self.port.config.namespace);
             let end = match self.shake_hands(&client, &mut handshake) {
                 Ok(()) => self.serve(listener, &client, &mut handshake),
                 Err(end) => end,

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -12,8 +13,9 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rustix::event::{EventfdFlags, eventfd};
 
+use super::budget::Budget;
 use super::client::sealed_memory;
-use super::handshake::{Budget, Handshake};
+use super::handshake::Handshake;
 use super::interrupt::Interrupter;
 use super::message::Message;
 use super::region::Region;
@@ -99,8 +101,8 @@ proptest! {
         for (a, b) in swaps {
             script.swap(a, b);
         }
-        let budget = Budget { limit: 1 << 20, used: 0.into() };
-        let mut handshake = Handshake::new(&budget);
+        let budget = Budget::new(1 << 20);
+        let mut handshake = Handshake::new(&budget, Path::new("pod"));
         let mut results = script.iter().enumerate().map(|(number, bytes)| {
             let file = (number != without_file).then(|| memory().into());
             handshake.handle(Message::decode(bytes)?, file).ok()
@@ -115,45 +117,60 @@ proptest! {
             prop_assert!(script != valid || (1..4).contains(&without_file));
         }
         drop(handshake);
-        prop_assert_eq!(budget.used.load(Relaxed), 0);
+        prop_assert_eq!(budget.used(), 0);
     }
+}
+
+/// Offers a region for `pod`, and returns the handshake if the budget has room.
+fn offer<'a>(budget: &'a Budget, pod: &'a str, file: &File, size: u64) -> Option<Handshake<'a>> {
+    let mut handshake = Handshake::new(budget, Path::new(pod));
+    handshake.client = Some(String::new());
+    let file = file.try_clone().unwrap().into();
+    let region = Message::AddRegion { index: 0, size };
+    handshake.handle(region, Some(file)).ok()?;
+    Some(handshake)
 }
 
 #[test]
 fn large_clients_leave_room_and_pay_for_their_leases() {
-    let budget = Budget {
-        limit: 256 << 20,
-        used: 0.into(),
-    };
-    let connect = |mib: u64| {
-        let (mut handshake, size) = (Handshake::new(&budget), mib << 20);
-        handshake.client = Some(String::new());
-        let file = sealed_memory(size).unwrap().into();
-        handshake
-            .handle(Message::AddRegion { index: 0, size }, Some(file))
-            .ok()?;
-        Some(handshake)
-    };
-    let mut clients: Vec<_> = (0..4).filter_map(|_| connect(64)).collect();
-    clients.push(connect(16).expect("room for a small client"));
+    let budget = Budget::new(256 << 20);
+    let connect =
+        |pod, mib: u64| offer(&budget, pod, &sealed_memory(mib << 20).unwrap(), mib << 20);
+    let large = ["a", "b", "c", "d"].into_iter();
+    let mut clients: Vec<_> = large.filter_map(|pod| connect(pod, 64)).collect();
+    clients.push(connect("e", 16).expect("room for a small client"));
     for client in &mut clients {
-        let before = budget.used.load(Relaxed);
+        let before = budget.used();
         assert!(client.reserve_leases(16) >= 256);
-        assert!((before + (1 << 20)..budget.limit).contains(&budget.used.load(Relaxed)));
+        assert!((before + (1 << 20)..256 << 20).contains(&budget.used()));
     }
     drop(clients);
-    assert_eq!(budget.used.load(Relaxed), 0);
-    assert_eq!(connect(16).unwrap().reserve_leases(2), 32_768);
+    assert_eq!(budget.used(), 0);
+    assert_eq!(connect("a", 16).unwrap().reserve_leases(2), 32_768);
+}
+
+#[test]
+fn a_memfd_counts_once_and_until_it_is_destroyed() {
+    let budget = Budget::new(256 << 20);
+    for (size, fitting) in [(16 << 20, 4), (1, 32)] {
+        let mut kept: Vec<_> = (0..40).map(|_| sealed_memory(size).unwrap()).collect();
+        let accepts = |pod, file: &File| offer(&budget, pod, file, size).is_some();
+        assert_eq!(kept.iter().filter(|it| accepts("a", it)).count(), fitting);
+        assert!(accepts("a", &kept[0]), "the same file again");
+        assert!(accepts("b", &kept[39]), "another pod");
+        kept.remove(0);
+        assert!(accepts("a", &kept[35]), "in place of a closed file");
+        assert!(!accepts("a", &kept[36]));
+        drop(kept);
+        assert_eq!(budget.used(), 0);
+    }
 }
 
 #[test]
 fn regions_and_rings_have_the_documented_limits() {
     let size: u64 = 1 << 20;
-    let budget = Budget {
-        limit: 256 << 20,
-        used: 0.into(),
-    };
-    let mut handshake = Handshake::new(&budget);
+    let budget = Budget::new(256 << 20);
+    let mut handshake = Handshake::new(&budget, Path::new("pod"));
     handshake.client = Some(String::new());
     let mut accepts = |message: Message| {
         let file = sealed_memory(size).unwrap().into();

@@ -3,7 +3,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::FileExt;
 use std::thread;
 use std::time::Duration;
 
@@ -43,6 +43,7 @@ fn a_client_harms_only_itself() {
     scene.check_offers();
     scene.check_messages();
     scene.check_sent_descriptors();
+    scene.check_kept_memory();
     scene.check_receive_ring();
     scene.check_flood();
     assert!(
@@ -177,10 +178,29 @@ impl Scene {
             assert_eq!(receive(&self.peer), b"ok");
         }
         self.expect_disconnect("bad-ring", || client.set_head(TX, 200));
-        // The agent is charged for the pages that it touched first.
-        wait_for("the region's pages to be freed", || {
-            client.memory.metadata().unwrap().blocks() == 0
-        });
+    }
+
+    /// The agent is charged for the pages that it touched first, for as long as their file exists.
+    fn check_kept_memory(&self) {
+        let offer = Offer {
+            file_len: 24 << 20,
+            region_len: 24 << 20,
+            ..Offer::default()
+        };
+        let connect_and_keep = || {
+            let RawClient { socket, memory, .. } = self.connect(&offer);
+            memory.write_all_at(b"own data", 1 << 20).unwrap();
+            self.expect_disconnect("closed", || drop(socket));
+            memory
+        };
+        let kept = [connect_and_keep(), connect_and_keep()];
+        self.expect_disconnect("over-budget", || assert!(!self.open().handshake(&offer)));
+        for memory in kept {
+            let mut own = [0; 8];
+            memory.read_exact_at(&mut own, 1 << 20).unwrap();
+            assert_eq!(&own, b"own data");
+        }
+        connect_and_keep();
     }
 
     /// The client's interrupt is a blocking eventfd that cannot count higher.

@@ -1,0 +1,133 @@
+//! Limits the memory that memif clients can have charged to the agent.
+//!
+//! The kernel charges a shared page to the process that touches it first, for as long as the file
+//! exists. A client can keep its file after a connection, with data of its own in the same pages.
+//! So a region's file counts until inotify reports its destruction, and counts once if the client
+//! offers it again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::param::page_size;
+
+use super::leases::Leases;
+
+/// One pod may use this fraction of the node's budget.
+const BUDGET_SHARES: u64 = 4;
+/// One connection's lease tables may use this fraction of the free budget.
+const LEASE_SHARES: u64 = 8;
+/// The most files of one pod. Each takes one of root's inotify watches.
+const MAX_FILES: usize = 32;
+
+/// The bytes of all clients' files and lease tables.
+#[derive(Debug)]
+pub(super) struct Budget {
+    limit: u64,
+    ledger: Mutex<Ledger>,
+}
+
+#[derive(Debug, Default)]
+struct Ledger {
+    /// Created for the first client.
+    inotify: Option<OwnedFd>,
+    /// The files that exist, by watch descriptor.
+    files: BTreeMap<i32, Charge>,
+    lease_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Charge {
+    /// The network namespace of the pod that offered the file first.
+    pod: PathBuf,
+    bytes: u64,
+}
+
+impl Ledger {
+    fn used(&self) -> u64 {
+        self.lease_bytes + self.files.values().map(|it| it.bytes).sum::<u64>()
+    }
+
+    fn forget_destroyed_files(&mut self) {
+        let Some(inotify) = &self.inotify else { return };
+        let mut buffer = [MaybeUninit::uninit(); 1024];
+        let mut events = inotify::Reader::new(inotify, &mut buffer);
+        while let Ok(event) = events.next() {
+            self.files.remove(&event.wd());
+        }
+    }
+}
+
+impl Budget {
+    pub(super) fn new(limit: u64) -> Self {
+        Self {
+            limit,
+            ledger: Mutex::default(),
+        }
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        let mut ledger = self.ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        ledger.forget_destroyed_files();
+        ledger
+    }
+
+    #[cfg(test)]
+    pub(super) fn used(&self) -> u64 {
+        self.ledger().used()
+    }
+
+    /// Charges `pod` for the first `size` bytes of a memfd, before the agent touches them.
+    pub(super) fn charge(&self, pod: &Path, file: BorrowedFd<'_>, size: u64) -> io::Result<()> {
+        let ledger = &mut *self.ledger();
+        let used = ledger.used();
+        let inotify = match &mut ledger.inotify {
+            Some(inotify) => inotify,
+            none => none.insert(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?),
+        };
+        let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
+        let watch = inotify::add_watch(&*inotify, path, WatchFlags::DELETE_SELF)?;
+        let known = ledger.files.get(&watch);
+        let pages = size.checked_next_multiple_of(page_size() as u64);
+        let added = (pages.unwrap_or(u64::MAX)).saturating_sub(known.map_or(0, |it| it.bytes));
+        let owner = known.map_or(pod, |it| &it.pod);
+        let own_files = ledger.files.values().filter(|it| it.pod == owner);
+        let own_bytes = own_files.clone().map(|it| it.bytes).sum::<u64>();
+        let refusal = if known.is_some() && added == 0 {
+            return Ok(());
+        } else if known.is_none() && own_files.count() >= MAX_FILES {
+            "the pod's open memfds exceed 32"
+        } else if added > self.limit / BUDGET_SHARES - own_bytes {
+            "the pod's open memfds exceed a quarter of memif.memory_mb"
+        } else if used + own_bytes + 2 * added > self.limit {
+            // A pod leaves as much as it takes, so a few large ones cannot shut out the small ones.
+            "the pod's open memfds exceed half of the free memif.memory_mb"
+        } else {
+            let pod = pod.to_owned();
+            let charge = ledger.files.entry(watch);
+            charge.or_insert(Charge { pod, bytes: 0 }).bytes += added;
+            return Ok(());
+        };
+        if known.is_none() {
+            inotify::remove_watch(&*inotify, watch)?;
+        }
+        Err(io::Error::new(io::ErrorKind::QuotaExceeded, refusal))
+    }
+
+    /// Charges for `tables` lease tables. Returns the number of slots in each, and the total bytes.
+    pub(super) fn reserve_leases(&self, tables: u64) -> (u16, u64) {
+        let mut ledger = self.ledger();
+        let slots = Leases::slots_within((self.limit - ledger.used()) / LEASE_SHARES / tables);
+        let bytes = tables * u64::from(slots) * Leases::SLOT_BYTES;
+        ledger.lease_bytes += bytes;
+        (slots, bytes)
+    }
+
+    pub(super) fn release_leases(&self, bytes: u64) {
+        self.ledger().lease_bytes -= bytes;
+    }
+}
