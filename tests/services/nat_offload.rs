@@ -342,6 +342,29 @@ fn firewall_applies_to_each_direction() {
 
 /// Once its conntrack entry is deleted, a connection is treated as new. It then fails, because the
 /// Service has no backends left.
+/// Conntrack has seen data whose ACKs took the fast path.
+#[test]
+fn an_idle_connection_has_the_hosts_timeout() {
+    TestAttachMode::need_default();
+    let cluster = echo_cluster(SERVICES);
+    let node = &cluster.nodes[0].namespace;
+    let timeout = |name: &str| {
+        let value = node.run(&format!(
+            "sysctl -n net.netfilter.nf_conntrack_tcp_timeout_{name}"
+        ));
+        value.trim().parse::<u32>().expect("seconds")
+    };
+    let established = timeout("established");
+    wait_for("the sysctls", || {
+        ["unacknowledged", "max_retrans"].map(timeout) == [established; 2]
+    });
+    let mut client = EchoClient::new(&cluster.outside, PORTS[0], NODE[0]);
+    cluster.await_offload(&mut client);
+    let entry = node.run("conntrack -L -p tcp --orig-port-dst 30080 --state ESTABLISHED");
+    let left = entry.split_whitespace().nth(2).expect("an entry");
+    assert!(left.parse::<u32>().unwrap() > established - 600, "{entry}");
+}
+
 #[test]
 fn deleting_the_conntrack_entry_ends_the_connection() {
     let cluster = echo_cluster(SERVICES);

@@ -5,7 +5,7 @@
 // With `nf_conntrack_tcp_be_liberal`, conntrack accepts an RST at any sequence number, but only the
 // exact one closes the connection. After any other, older kernels expire the entry in 10 seconds,
 // which breaks an idle connection. Newer ones (Linux commit bf80e6802273) use the timeout for
-// unacknowledged data. The agent raises that to hours, so reset connections would fill the table.
+// unacknowledged data. The agent raises that to days, so reset connections would fill the table.
 //
 // tc_egress.h calls this program after NAT. It needs Linux 6.6 and BTF, but no running agent.
 #include <linux/pkt_cls.h>

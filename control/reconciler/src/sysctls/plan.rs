@@ -49,10 +49,7 @@ pub(crate) struct SysctlInputs<'a> {
 
 /// The minimum conntrack timeout for TCP connections in `CLOSE_WAIT`, in seconds. A server might
 /// keep sending long after its client has sent its last byte. kube-proxy sets the same value.
-const CLOSE_WAIT_TIMEOUT: &str = "3600";
-/// The minimum conntrack timeout of an idle TCP connection, in seconds (RFC 5382, REQ-5). This
-/// timeout is longer than the TCP keepalive interval.
-const IDLE_TIMEOUT: &str = "7440";
+const CLOSE_WAIT_TIMEOUT: u32 = 3600;
 
 impl<'a> SysctlInputs<'a> {
     /// Collects the inputs that determine which sysctls are required: the underlay interface, the
@@ -113,8 +110,8 @@ pub(crate) fn plan_sysctls(
     let mut needs = SysctlPlan::default();
     let wanted = &mut needs.set;
     for interface in inputs.forwarding_interfaces() {
-        wanted.insert(format!("ipv4/conf/{interface}/forwarding"), "1");
-        wanted.insert(format!("ipv6/conf/{interface}/forwarding"), "1");
+        wanted.insert(format!("ipv4/conf/{interface}/forwarding"), "1".into());
+        wanted.insert(format!("ipv6/conf/{interface}/forwarding"), "1".into());
     }
     // The interlock sets a locked packet's type to broadcast, and IPv6 checks the type before
     // nftables resets it.
@@ -125,44 +122,44 @@ pub(crate) fn plan_sysctls(
     for interface in pods.chain(devices.copied()) {
         let strict = format!("ipv6/conf/{interface}/drop_unicast_in_l2_multicast");
         if read(&strict).is_some_and(|it| it != "0") {
-            wanted.insert(strict, "0");
+            wanted.insert(strict, "0".into());
         }
     }
     for pod in inputs.pods() {
         // Pods with a /24 treat each other as on-link. The routes decide which addresses get proxy
         // replies.
-        wanted.insert(format!("ipv4/conf/{pod}/proxy_arp"), "1");
-        wanted.insert(format!("ipv6/conf/{pod}/proxy_ndp"), "1");
+        wanted.insert(format!("ipv4/conf/{pod}/proxy_arp"), "1".into());
+        wanted.insert(format!("ipv6/conf/{pod}/proxy_ndp"), "1".into());
         // Proxy replies are otherwise delayed by up to 0.8 s.
-        wanted.insert(format!("ipv4/neigh/{pod}/proxy_delay"), "0");
-        wanted.insert(format!("ipv6/neigh/{pod}/proxy_delay"), "0");
+        wanted.insert(format!("ipv4/neigh/{pod}/proxy_delay"), "0".into());
+        wanted.insert(format!("ipv6/neigh/{pod}/proxy_delay"), "0".into());
         // A pod must not change the host's routes with router advertisements (compare
         // CVE-2020-13401).
-        wanted.insert(format!("ipv6/conf/{pod}/accept_ra"), "0");
+        wanted.insert(format!("ipv6/conf/{pod}/accept_ra"), "0".into());
     }
     for pod in &inputs.host_ports {
         // Lets the host reach a `hostPort` through 127.0.0.1. The `guard` chain drops pods' packets
         // to the host's loopback addresses.
-        wanted.insert(format!("ipv4/conf/{pod}/route_localnet"), "1");
+        wanted.insert(format!("ipv4/conf/{pod}/route_localnet"), "1".into());
     }
     for device in inputs.devices {
-        wanted.insert(format!("ipv6/conf/{device}/accept_ra"), "0");
+        wanted.insert(format!("ipv6/conf/{device}/accept_ra"), "0".into());
     }
-    let mut at_least = |timeout: &str, least: &'static str| {
-        let seconds = |text: &str| text.parse::<u32>().ok();
-        let name = format!("netfilter/nf_conntrack_tcp_timeout_{timeout}");
-        let now = read(&name).and_then(|it| seconds(&it));
-        if now.is_some() && now < seconds(least) {
-            wanted.insert(name, least);
+    let name = |timeout: &str| format!("netfilter/nf_conntrack_tcp_timeout_{timeout}");
+    let seconds = |timeout: &str| read(&name(timeout))?.parse::<u32>().ok();
+    let mut at_least = |timeout: &str, least: u32| {
+        if seconds(timeout).is_some_and(|now| now < least) {
+            wanted.insert(name(timeout), least.to_string().into());
         }
     };
     if inputs.services {
         at_least("close_wait", CLOSE_WAIT_TIMEOUT);
     }
-    if inputs.policies || inputs.services {
-        // Conntrack may see data or several probes whose ACKs then take the fast path.
-        at_least("unacknowledged", IDLE_TIMEOUT);
-        at_least("max_retrans", IDLE_TIMEOUT);
+    if let Some(idle) = seconds("established").filter(|_| inputs.policies || inputs.services) {
+        // Conntrack may see data or several probes whose ACKs then take the fast path. It ignores
+        // the later ACKs, which are outside its window, so a correction per entry would not last.
+        at_least("unacknowledged", idle);
+        at_least("max_retrans", idle);
     }
     // Conntrack misses packets, because the fast path forwards most of each policy-allowed or
     // Service connection. Sequence numbers, including a reset's, may therefore be far outside the
@@ -182,7 +179,7 @@ pub(crate) fn plan_sysctls(
         ),
     ] {
         if needed && number(&read, liberal) == Some(0) {
-            wanted.insert(liberal.into(), "1");
+            wanted.insert(liberal.into(), "1".into());
         }
     }
     loosen_rp_filter(wanted, inputs, &read);
@@ -210,7 +207,7 @@ fn loosen_rp_filter(
     for interface in inputs.devices.iter().copied().chain(inputs.external()) {
         let own = value(interface).or_else(|| value("default"));
         if own.into_iter().chain(value("all")).max() == Some(1) {
-            wanted.insert(format!("ipv4/conf/{interface}/rp_filter"), "2");
+            wanted.insert(format!("ipv4/conf/{interface}/rp_filter"), "2".into());
         }
     }
 }
@@ -232,7 +229,7 @@ fn plan_other_networks(
             ("ipv6/conf/{}/forwarding", "0"),
             ("ipv6/conf/{}/accept_ra", "0"),
         ] {
-            wanted.insert(name.replace("{}", pod), value);
+            wanted.insert(name.replace("{}", pod), value.into());
         }
     }
 }
@@ -264,7 +261,9 @@ fn plan_arp_ignore(
     {
         if !answers(all.max(value(pod))) {
             let set = if answers(all) { "0" } else { "3" };
-            needs.set.insert(format!("ipv4/conf/{pod}/arp_ignore"), set);
+            needs
+                .set
+                .insert(format!("ipv4/conf/{pod}/arp_ignore"), set.into());
         }
     }
     let underlay = inputs.underlay;
@@ -314,7 +313,7 @@ fn enable_v6(
         // A new interface inherits the value of `default`.
         if off(interface) || off("default") {
             let name = format!("ipv6/conf/{interface}/disable_ipv6");
-            needs.set.insert(name, "0");
+            needs.set.insert(name, "0".into());
         }
     }
 }
@@ -331,7 +330,7 @@ fn forward_v6(
     let keep_accepting_ra = |wanted: &mut DesiredSysctls, interface: &str| {
         let name = format!("ipv6/conf/{interface}/accept_ra");
         if read(&name).as_deref() == Some("1") {
-            wanted.insert(name, "2");
+            wanted.insert(name, "2".into());
         }
     };
     for interface in inputs.external() {
@@ -341,14 +340,17 @@ fn forward_v6(
         return;
     }
     if read(&format!("ipv6/conf/{underlay}/force_forwarding")).is_none() {
-        wanted.insert("ipv6/conf/all/forwarding".into(), "1");
+        wanted.insert("ipv6/conf/all/forwarding".into(), "1".into());
         for interface in &inputs.host_interfaces {
             keep_accepting_ra(wanted, interface);
         }
         return;
     }
     for interface in inputs.forwarding_interfaces() {
-        wanted.insert(format!("ipv6/conf/{interface}/force_forwarding"), "1");
+        wanted.insert(
+            format!("ipv6/conf/{interface}/force_forwarding"),
+            "1".into(),
+        );
     }
 }
 
@@ -387,10 +389,10 @@ mod tests {
         for (all, own, set) in [
             ("0", "0", None),
             ("1", "0", None),
-            ("2", "0", Some(&"3")),
+            ("2", "0", Some(&"3".into())),
             ("2", "3", None),
-            ("0", "8", Some(&"0")),
-            ("1", "2", Some(&"0")),
+            ("0", "8", Some(&"0".into())),
+            ("1", "2", Some(&"0".into())),
             ("3", "0", None),
         ] {
             let needs = with(&[("ipv4/conf/all/arp_ignore", all), (name, own)]);
@@ -411,7 +413,7 @@ mod tests {
     #[test]
     fn services_raise_the_close_wait_timeout() {
         let name = "netfilter/nf_conntrack_tcp_timeout_close_wait";
-        assert_eq!(wanted_with(&[(name, "60")]).get(name), Some(&"3600"));
+        assert_eq!(wanted_with(&[(name, "60")]).get(name), Some(&"3600".into()));
         assert_eq!(wanted_with(&[(name, "7200")]).get(name), None);
         assert_eq!(wanted_with(&[]).get(name), None, "nothing is tracked yet");
     }
@@ -423,9 +425,10 @@ mod tests {
     fn conntrack_tolerates_offloaded_connections() {
         let unacknowledged = "netfilter/nf_conntrack_tcp_timeout_unacknowledged";
         let liberal = "netfilter/nf_conntrack_tcp_be_liberal";
-        let usual = wanted_with(&[(unacknowledged, "300"), (liberal, "0")]);
-        assert_eq!(usual.get(unacknowledged), Some(&"7440"));
-        assert_eq!(usual.get(liberal), Some(&"1"));
+        let established = ("netfilter/nf_conntrack_tcp_timeout_established", "86400");
+        let usual = wanted_with(&[(unacknowledged, "300"), established, (liberal, "0")]);
+        assert_eq!(usual.get(unacknowledged), Some(&"86400".into()));
+        assert_eq!(usual.get(liberal), Some(&"1".into()));
         assert_eq!(
             wanted_with(&[]).get(liberal),
             None,
@@ -464,7 +467,7 @@ mod tests {
         let on = ("ipv6/conf/all/disable_ipv6", "0");
         let needs = with(&[on, (ours, "1")]);
         assert!(needs.v6 && needs.host_problems.is_empty());
-        assert_eq!(needs.set.get(ours), Some(&"0"));
+        assert_eq!(needs.set.get(ours), Some(&"0".into()));
         assert_eq!(with(&[on]).set.get(ours), None);
         let needs = with(&[("ipv6/conf/all/disable_ipv6", "1"), (ours, "1")]);
         assert!(!needs.v6);
@@ -475,14 +478,14 @@ mod tests {
     #[test]
     fn pods_of_other_networks_are_not_checked_strictly() {
         let name = "ipv4/conf/veth-x/rp_filter";
-        assert_eq!(wanted_with(&[]).get(name), Some(&"0"));
+        assert_eq!(wanted_with(&[]).get(name), Some(&"0".into()));
         let strict = wanted_with(&[("ipv4/conf/all/rp_filter", "1")]);
-        assert_eq!(strict.get(name), Some(&"2"));
+        assert_eq!(strict.get(name), Some(&"2".into()));
     }
     #[test]
     fn strict_reverse_path_checks_are_loosened_and_others_left() {
         let strict = wanted_with(&[("ipv4/conf/all/rp_filter", "1")]);
-        assert_eq!(strict.get("ipv4/conf/eth0/rp_filter"), Some(&"2"));
+        assert_eq!(strict.get("ipv4/conf/eth0/rp_filter"), Some(&"2".into()));
         let loose = [
             ("ipv4/conf/all/rp_filter", "1"),
             ("ipv4/conf/eth0/rp_filter", "2"),
@@ -494,14 +497,17 @@ mod tests {
     #[test]
     fn ipv6_forwarding_is_per_interface_where_supported() {
         let old = wanted_with(&[("ipv6/conf/all/forwarding", "0")]);
-        assert_eq!(old.get("ipv6/conf/all/forwarding"), Some(&"1"));
+        assert_eq!(old.get("ipv6/conf/all/forwarding"), Some(&"1".into()));
         let new = [
             ("ipv6/conf/all/forwarding", "0"),
             ("ipv6/conf/eth0/force_forwarding", "0"),
         ];
         let new = wanted_with(&new);
         assert_eq!(new.get("ipv6/conf/all/forwarding"), None);
-        assert_eq!(new.get("ipv6/conf/veth-a/force_forwarding"), Some(&"1"));
+        assert_eq!(
+            new.get("ipv6/conf/veth-a/force_forwarding"),
+            Some(&"1".into())
+        );
         let set = wanted_with(&[("ipv6/conf/all/forwarding", "1")]);
         assert_eq!(set.get("ipv6/conf/veth-a/force_forwarding"), None);
     }
@@ -510,7 +516,7 @@ mod tests {
     fn host_wide_forwarding_leaves_other_interfaces_their_router_advertisements() {
         let name = "ipv6/conf/eth1/accept_ra";
         let old = [("ipv6/conf/all/forwarding", "0"), (name, "1")];
-        assert_eq!(wanted_with(&old).get(name), Some(&"2"));
+        assert_eq!(wanted_with(&old).get(name), Some(&"2".into()));
         let new = [old[0], old[1], ("ipv6/conf/eth0/force_forwarding", "0")];
         assert_eq!(wanted_with(&new).get(name), None);
     }
@@ -518,7 +524,7 @@ mod tests {
     #[test]
     fn underlay_keeps_accepting_router_advertisements() {
         let learns = wanted_with(&[("ipv6/conf/eth0/accept_ra", "1")]);
-        assert_eq!(learns.get("ipv6/conf/eth0/accept_ra"), Some(&"2"));
+        assert_eq!(learns.get("ipv6/conf/eth0/accept_ra"), Some(&"2".into()));
         assert_eq!(wanted_with(&[]).get("ipv6/conf/eth0/accept_ra"), None);
     }
 }

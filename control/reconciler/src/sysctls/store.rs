@@ -3,6 +3,7 @@
 //! The original values are persisted first, along with the identity of the network namespace. They
 //! can therefore be restored after a crash, and only in that namespace.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -18,7 +19,7 @@ use viaduct_mounts::sysctl::{read, write};
 const MAX_LISTED: usize = 4;
 
 /// Desired sysctl values, keyed by path relative to `/proc/sys/net`.
-pub(crate) type DesiredSysctls = BTreeMap<String, &'static str>;
+pub(crate) type DesiredSysctls = BTreeMap<String, Cow<'static, str>>;
 
 /// A sysctl's original value, and the value that Viaduct set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,13 +198,13 @@ impl SysctlStore {
             let Some(now) = self.cache.read(name).filter(|now| now != value) else {
                 continue;
             };
-            pending.push((name, *value));
+            pending.push((name, &**value));
             let change = self.changed.entry(name.clone()).or_insert(SysctlChange {
                 was: now,
                 set: String::new(),
             });
             needs_save |= change.set != *value;
-            (*value).clone_into(&mut change.set);
+            change.set = value.to_string();
         }
         let before = self.changed.len();
         let seen = &mut self.cache;
