@@ -1,7 +1,7 @@
 //! Tests of tunnels that pods run themselves. The pod's kernel relies on checksum offload for the
 //! inner packets, but there is no hardware to complete those checksums.
 
-use crate::common::{AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, Pod};
+use crate::common::{AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, Pod, TestAttachMode};
 
 /// Creates a device in a pod with the `ip link add` arguments `args`. The device gets the addresses
 /// `172.30.SUBNET.N` and `fd00:30:SUBNET::N`.
@@ -131,4 +131,29 @@ fn tcp_passes_inside_pods_own_tunnels() {
         pod.namespace.run("ip link set vx9 up");
     }
     assert_tunnel_works(&pair, 9);
+}
+
+/// A ping has no offloaded checksum, so the tunnel leaves its own partial. With a fixed source port,
+/// the next packets belong to the same flow.
+#[test]
+fn pings_do_not_hide_a_tunnel_from_the_workers() {
+    let pair = NodePair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
+        hooks: Some(TestAttachMode::AfXdp),
+        ..AgentSetup::default()
+    });
+    let [web, far] = &pair.pods;
+    for (subnet, name) in [(1, "vx4"), (2, "vx6")] {
+        assert!(create_tunnel(&pair.pods, name, subnet, |a, b| {
+            let ports = format!("dstport 478{subnet} srcport 40000 40001");
+            format!("type vxlan id {subnet} local {a} remote {b} {ports} udpcsum")
+        }));
+        let address = format!("172.30.{subnet}.2");
+        web.namespace.await_ping(&address);
+        assert_eq!(web.namespace.ping(&address, 16, 56), 16);
+        let before = checksums_finished(&pair);
+        let echo = web.udp(far, &address, &[20; 50]);
+        assert_eq!((echo.answered, echo.lost), (50, 0));
+        assert!(checksums_finished(&pair) >= before + 49, "by workers");
+    }
 }

@@ -3,132 +3,152 @@
 //! The kernel offloads only the innermost checksum of a packet (`csum_start`,
 //! `include/linux/skbuff.h`). If a pod runs a tunnel, that is the inner packet's checksum. The
 //! outer ones become correct once it is completed ("local checksum offload",
-//! Documentation/networking/checksum-offloads.rst). This module parses known encapsulations to find
-//! it.
+//! Documentation/networking/checksum-offloads.rst).
+//!
+//! AF_XDP does not pass `csum_start` on, and a tunnel can have any format and port. So this module
+//! looks for a valid IP packet that ends with the payload. An outer checksum's value proves nothing:
+//! it can equal its pseudo-header sum by chance, and differs between the packets of one flow.
 #![deny(clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 #![cfg_attr(test, allow(clippy::indexing_slicing, clippy::arithmetic_side_effects))]
 
-mod detect;
 #[cfg(test)]
 mod tests;
 
-use self::detect::{
-    GRE, IPIP, InnerPayload, MPLS_IN_IP, SIX_IN_FOUR, detect_inner, has_known_start,
-};
+use std::ops::Range;
+
 use crate::checksum::{fold, pseudo_header, sum};
-use crate::ip::{Fragment, IpPacket, UDP};
-use crate::layout::udp;
+use crate::ethernet;
+use crate::ip::{Fragment, IpPacket, SCTP, TCP, UDP};
+use crate::layout::{ipv4, ipv6, udp};
 use crate::partial::{ChecksumOutcome, finish_partial, is_partial};
 
-/// The maximum number of nested encapsulations that are parsed. Linux sends a packet through at
-/// most eight nested tunnels (`XMIT_RECURSION_LIMIT`).
+/// Linux sends a packet through at most eight nested tunnels (`XMIT_RECURSION_LIMIT`).
 const MAX_DEPTH: usize = 8;
+/// The bytes at the start of a payload that hold a tunnel's headers and the inner length field.
+/// ERSPAN with two VLAN tags needs 60.
+const WINDOW: usize = 64;
+/// The same for Geneve, whose options can take 252 bytes (RFC 8926, section 3.4).
+const GENEVE_WINDOW: usize = 320;
+/// Geneve's protocol type for an Ethernet frame.
+const TRANSPARENT_ETHERNET: u16 = 0x6558;
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
 
-/// The result of [`finish_all`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NestedChecksumResult {
-    /// Whether a partial checksum was found and completed, at any depth.
-    pub finished: bool,
-    /// Whether the packet encapsulates another packet. If so, every packet of the same flow must be
-    /// inspected for a partial inner checksum.
-    pub encapsulates: bool,
-}
-
-/// Completes the checksum that the sending kernel left partial for offload. That checksum can
-/// belong to the packet itself, or to a packet nested at any depth in IP-in-IP, GRE, VXLAN, Geneve,
-/// GUE or FOU.
+/// Completes the checksum that the sending kernel left partial for offload, and returns whether
+/// there was one. It can belong to the packet itself, or to a packet nested in it at any depth.
 #[inline(always)]
 #[allow(
     clippy::inline_always,
     reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
-pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> NestedChecksumResult {
-    let own = finish_partial(ip, packet) == ChecksumOutcome::Finished;
-    if own || packet.fragment != Fragment::Whole || !may_encapsulate(ip, packet) {
-        return NestedChecksumResult {
-            finished: own,
-            encapsulates: false,
-        };
+pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> bool {
+    if tunnel_payload(packet).is_some_and(|range| ip.get(range).is_some_and(may_encapsulate)) {
+        return finish_nested(ip);
     }
-    finish_nested(ip, packet)
+    finish_partial(ip, packet) == ChecksumOutcome::Finished
 }
 
-/// Returns whether the packet could contain an encapsulated packet. This check takes only a few
-/// instructions and rules out nearly all packets.
-#[inline(always)]
-#[allow(clippy::inline_always, reason = "as with finish_all")]
-fn may_encapsulate(ip: &[u8], packet: &IpPacket) -> bool {
-    match packet.protocol {
-        UDP => ip
-            .get(packet.l4_offset..packet.len)
-            .and_then(|l4| l4.get(udp::HEADER_LEN..))
-            .is_some_and(has_known_start),
-        IPIP | SIX_IN_FOUR | MPLS_IN_IP | GRE => true,
-        _ => false,
-    }
-}
-
+/// Like [`finish_all`], for a packet that has not been parsed.
 #[cold]
 #[inline(never)]
-fn finish_nested(ip: &mut [u8], packet: &IpPacket) -> NestedChecksumResult {
-    let mut result = NestedChecksumResult {
-        finished: false,
-        encapsulates: false,
-    };
-    let (mut at, mut outer) = (0usize, *packet);
-    // The byte range and pseudo-header sum of the innermost enclosing UDP datagram that has a
-    // checksum.
-    let mut enclosing_udp = None;
-    for _ in 0..MAX_DEPTH {
-        if outer.fragment != Fragment::Whole {
-            break;
-        }
-        let (start, end) = (
-            at.saturating_add(outer.l4_offset),
-            at.saturating_add(outer.len),
-        );
-        let Some(carried) = ip
-            .get(start..end)
-            .and_then(|l4| detect_inner(outer.protocol, l4))
-        else {
-            break;
-        };
-        result.encapsulates = true;
-        if outer.protocol == UDP
-            && ip
-                .get(start.saturating_add(6)..end)
-                .is_some_and(has_checksum)
-        {
-            let length = end.saturating_sub(start);
-            enclosing_udp = Some((start..end, pseudo_header(outer.src, outer.dst, UDP, length)));
-        }
-        let InnerPayload::Ip(offset, ether_type) = carried else {
-            break;
-        };
-        at = start.saturating_add(offset);
-        let Some(inside) = ip.get_mut(at..end) else {
-            break;
-        };
-        let Ok(inner) = IpPacket::parse(inside, ether_type) else {
-            break;
-        };
-        if is_partial(inside, &inner) {
-            // If the enclosing checksum is already valid, the inner packet must stay as it is.
-            let is_right = enclosing_udp.is_some_and(|(range, pseudo)| {
-                let sum = ip.get(range).map_or(0, sum);
-                fold(pseudo.wrapping_add(sum)) == 0xffff
-            });
-            if let (false, Some(inside)) = (is_right, ip.get_mut(at..end)) {
-                result.finished = finish_partial(inside, &inner) == ChecksumOutcome::Finished;
-            }
-            break;
-        }
-        outer = inner;
-    }
-    result
+pub fn finish_nested(ip: &mut [u8]) -> bool {
+    parse(ip).is_some_and(|packet| finish_innermost(ip, &packet, None, MAX_DEPTH))
 }
 
-/// Returns whether a UDP checksum is present. Zero means none (RFC 768).
-fn has_checksum(field: &[u8]) -> bool {
-    field.first_chunk::<2>().is_some_and(|sum| *sum != [0; 2])
+/// Returns whether a payload has a word that could be the length field of an inner IP packet. This
+/// takes a few vector instructions, and rules out nearly all other payloads.
+#[inline(always)]
+#[allow(clippy::inline_always, reason = "as with finish_all")]
+#[expect(clippy::cast_possible_truncation, reason = "IP lengths have 16 bits")]
+pub fn may_encapsulate(payload: &[u8]) -> bool {
+    if payload.len() < ipv4::HEADER_LEN + udp::HEADER_LEN {
+        return false;
+    }
+    // A length field plus its own offset is constant, wherever the header starts.
+    let v4 = payload.len().wrapping_add(ipv4::TOTAL_LEN) as u16;
+    let v6 = payload.len().wrapping_add(4).wrapping_sub(ipv6::HEADER_LEN) as u16;
+    let has_length = |bytes: &[u8]| {
+        let words = bytes.as_chunks::<2>().0.iter().enumerate();
+        words.fold(false, |any, (index, word)| {
+            let end = u16::from_be_bytes(*word).wrapping_add((index as u16).wrapping_mul(2));
+            any | (end == v4) | (end == v6)
+        })
+    };
+    match payload.first_chunk::<WINDOW>() {
+        Some(start) => has_length(start) || has_geneve_options(payload),
+        None => has_length(payload),
+    }
+}
+
+#[inline]
+fn has_geneve_options(payload: &[u8]) -> bool {
+    let types = [TRANSPARENT_ETHERNET, ethernet::IPV4, ethernet::IPV6];
+    matches!(*payload, [1..0x40, _, a, b, ..] if types.contains(&u16::from_be_bytes([a, b])))
+}
+
+/// Returns the bytes that could hold a tunnel's headers and its inner packet. An ICMP error only
+/// quotes a packet.
+#[inline]
+fn tunnel_payload(packet: &IpPacket) -> Option<Range<usize>> {
+    let header_len = match packet.protocol {
+        TCP | SCTP | ICMP | ICMPV6 => return None,
+        UDP => udp::HEADER_LEN,
+        _ => 0,
+    };
+    let start = packet.l4_offset.saturating_add(header_len);
+    (packet.fragment == Fragment::Whole).then_some(start..packet.len)
+}
+
+/// Parses an IP packet of either family that fills `ip` exactly.
+fn parse_exact(ip: &[u8]) -> Option<IpPacket> {
+    parse(ip).filter(|packet| packet.len == ip.len())
+}
+
+fn parse(ip: &[u8]) -> Option<IpPacket> {
+    match ip.first()? >> 4 {
+        4 => IpPacket::parse(ip, ethernet::IPV4).ok(),
+        6 => IpPacket::parse(ip, ethernet::IPV6).ok(),
+        _ => None,
+    }
+}
+
+/// Completes the innermost partial checksum that is consistent with the UDP checksum around it.
+/// `excess` is the amount by which the sum of that datagram exceeds a valid one.
+///
+/// An application can send a captured packet with a partial checksum, which must stay as it is.
+fn finish_innermost(ip: &mut [u8], packet: &IpPacket, excess: Option<u16>, depth: usize) -> bool {
+    let mut candidates = tunnel_payload(packet)
+        .filter(|_| depth > 0)
+        .into_iter()
+        .flat_map(|range| {
+            let starts = range.clone().take(GENEVE_WINDOW).step_by(2);
+            starts.map(move |start| start..range.end)
+        });
+    let inner = candidates.find_map(|range| Some((parse_exact(ip.get(range.clone())?)?, range)));
+    if let Some((inner, range)) = inner {
+        let excess = udp_excess(ip, packet).or(excess);
+        let depth = depth.saturating_sub(1);
+        if (ip.get_mut(range)).is_some_and(|ip| finish_innermost(ip, &inner, excess, depth)) {
+            return true;
+        }
+    }
+    is_partial(ip, packet)
+        && excess.is_none_or(|excess| is_left_to_offload(ip, packet, excess))
+        && finish_partial(ip, packet) == ChecksumOutcome::Finished
+}
+
+/// Returns the sum of a UDP datagram with its pseudo-header, unless it has no checksum (RFC 768).
+fn udp_excess(ip: &[u8], packet: &IpPacket) -> Option<u16> {
+    let l4 = ip.get(packet.l4_offset..packet.len)?;
+    let checksum = l4.get(udp::CHECKSUM..)?.first_chunk::<2>()?;
+    let pseudo = pseudo_header(packet.src, packet.dst, UDP, l4.len());
+    (packet.protocol == UDP && *checksum != [0; 2]).then(|| fold(pseudo.wrapping_add(sum(l4))))
+}
+
+/// Returns whether completing a partial checksum removes the `excess` of the datagram around it.
+fn is_left_to_offload(ip: &[u8], packet: &IpPacket, excess: u16) -> bool {
+    let l4 = ip.get(packet.l4_offset..packet.len).unwrap_or_default();
+    let pseudo = pseudo_header(packet.src, packet.dst, packet.protocol, l4.len());
+    // With a complete checksum, this sum is zero. A CRC cannot be offloaded under a UDP checksum.
+    packet.protocol != SCTP && fold(pseudo.wrapping_add(sum(l4))) == excess
 }

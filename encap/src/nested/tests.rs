@@ -1,6 +1,4 @@
-use super::detect::{detect_in_udp, exactly_ip, geneve, gre, gue, require_exact_length, vxlan};
 use super::*;
-use crate::ethernet;
 use etherparse::PacketBuilder;
 use proptest::prelude::*;
 
@@ -87,6 +85,13 @@ fn wrapped(variant: u8, ip: &[u8]) -> (u8, bool, Vec<u8>) {
             ),
         ),
         10 => (17, true, with(&[0, 0, k0, k1], ip)),
+        // MPLS in UDP, GTP-U, and Geneve with the longest options.
+        11 => (17, true, with(&[0x12, 0x34, 0x51, 64], ip)),
+        12 => (17, true, with(&[0x30, 0xff, 0, 0, 0, 0, 0, 1], ip)),
+        13 => {
+            let header = with(&[0x3f, 0, 0x65, 0x58, 0, 0, 1, 0], &[0; 252]);
+            (17, true, with(&header, &ethernet(ip, 2)))
+        }
         _ => (family, false, ip.to_vec()),
     }
 }
@@ -126,121 +131,86 @@ fn encapsulate(variant: u8, v6: bool, with_sum: bool, ip: &[u8]) -> Vec<u8> {
     out
 }
 
-fn finish(bytes: &mut [u8]) -> NestedChecksumResult {
-    let packet = IpPacket::parse(bytes, kind(bytes)).unwrap();
-    finish_all(bytes, &packet)
+fn finish(bytes: &mut [u8]) -> bool {
+    finish_all(bytes, &parse(bytes).unwrap())
+}
+
+/// Returns the checksum that a sender with offload leaves in a packet.
+fn pseudo_sum(ip: &[u8]) -> [u8; 2] {
+    let p = parse(ip).unwrap();
+    fold(pseudo_header(p.src, p.dst, p.protocol, p.len - p.l4_offset)).to_be_bytes()
 }
 
 proptest! {
     #[test]
     fn a_partial_checksum_is_finished_at_whatever_depth(
-        ways in prop::collection::vec((0u8..12, any::<bool>(), any::<bool>()), 1..5),
+        ways in prop::collection::vec((0u8..15, any::<bool>(), any::<bool>()), 1..5),
         v6: bool, tcp: bool, payload in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let (packet, field) = inner(v6, tcp, &payload);
-        // One valid checksum in 65,535 equals its pseudo-header sum, and is taken as partial.
-        let looks_partial = |ip: &[u8]| is_partial(ip, &IpPacket::parse(ip, kind(ip)).unwrap());
-        prop_assume!(!looks_partial(&packet));
         let mut good = packet.clone();
         for (way, v6, sum) in &ways {
             good = encapsulate(*way, *v6, *sum, &good);
-            prop_assume!(!looks_partial(&good));
         }
         let mut sent = good.clone();
-        let untouched = finish(&mut sent);
-        prop_assert_eq!(untouched, NestedChecksumResult { finished: false, encapsulates: true });
+        finish(&mut sent);
         prop_assert_eq!(&sent, &good);
-        let at = good.len() - packet.len();
-        let p = IpPacket::parse(&packet, kind(&packet)).unwrap();
-        let mark = fold(pseudo_header(p.src, p.dst, p.protocol, p.len - p.l4_offset));
-        sent[at + field..at + field + 2].copy_from_slice(&mark.to_be_bytes());
-        let finished = finish(&mut sent);
-        prop_assert_eq!(finished, NestedChecksumResult { finished: true, encapsulates: true });
+        let at = good.len() - packet.len() + field;
+        sent[at..at + 2].copy_from_slice(&pseudo_sum(&packet));
+        prop_assert!(finish(&mut sent));
         prop_assert_eq!(sent, good);
     }
 
     #[test]
-    fn any_payload_is_followed_inside_its_packet(bytes in prop::collection::vec(any::<u8>(), 0..200), protocol: u8) {
-        let _ = detect_inner(protocol, &bytes);
-        for way in 0..12 {
-            let (_, _, payload) = wrapped(way, &[&[0x45], &bytes[..]].concat());
-            let _ = (detect_in_udp(&payload), detect_inner(protocol, &payload));
-        }
+    fn any_payload_stays_as_it_is(payload in prop::collection::vec(any::<u8>(), 0..400), v6: bool) {
+        let (good, field) = inner(v6, false, &payload);
+        let mut sent = good.clone();
+        sent[field..field + 2].copy_from_slice(&pseudo_sum(&good));
+        prop_assert!(finish_nested(&mut sent));
+        prop_assert_eq!(sent, good);
     }
 }
 
-/// Builds a UDP payload that carries `ip` in the encapsulation numbered `variant`. The variants
-/// cover every known encapsulation, including those of [`wrapped`].
-fn payload_of(variant: u8, ip: &[u8]) -> Vec<u8> {
-    let [k0, k1] = kind(ip).to_be_bytes();
-    let next = if kind(ip) == ethernet::IPV6 { 2 } else { 1 };
-    match variant {
-        0..=11 => wrapped(variant, ip).2,
-        12 => [&[0x0c, 0, 0, next, 0, 0, 42, 0], ip].concat(),
-        13 => [&[0x0c, 0, 0, 3, 0, 0, 42, 0], &ethernet(ip, 0)[..]].concat(),
-        14 => [&[0, GRE, 0, 0, 0, 0, k0, k1], ip].concat(),
-        15 => [&[0, 0, 0x88, 0x47, 0, 0, 42, 0, 0, 1, 1, 64], ip].concat(),
-        _ => {
-            let erspan = [0x10, 0, 0x22, 0xeb, 0, 0, 0, 1, 0x20, 0, 0, 0, 0, 0, 0, 0];
-            [&erspan[..], &[0; 4], &ethernet(ip, 0)].concat()
-        }
-    }
-}
-
-/// Generates bytes that are likely to be significant in encapsulation headers.
-fn significant_byte() -> impl Strategy<Value = u8> {
-    let known = vec![
-        0, 1, 2, 3, 4, 8, 0xc, 0x10, 0x20, 0x22, 0x40, 0x45, 0x47, 0x48, 0x58, 0x60, 0x65, 0x80,
-        0x86, 0x88, 0xb0, 0xbe, 0xdd, 0xeb, 41, 47,
-    ];
-    prop_oneof![prop::sample::select(known), any::<u8>()]
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4096))]
-    #[test]
-    fn prefilter_accepts_every_encapsulation(
-        way in 0u8..17, v6: bool, changes in prop::collection::vec((0usize..8, significant_byte()), 0..4),
-        cut in 0usize..100, longer in 0usize..3,
-    ) {
-        let mut payload = payload_of(way, &inner(v6, false, &[7; 20]).0);
-        prop_assert!(detect_in_udp(&payload).is_some(), "{:02x?}", payload);
-        for (at, byte) in changes {
-            payload[at] = byte;
-        }
-        payload.extend(vec![0; longer]);
-        payload.truncate(payload.len().min(if cut < 50 { cut } else { usize::MAX }));
-        let carries = geneve(&payload).is_some()
-            || vxlan(&payload).is_some()
-            || exactly_ip(&payload, 0).is_some()
-            || gue(&payload).is_some()
-            || gre(&payload).and_then(|carried| require_exact_length(&payload, carried)).is_some();
-        prop_assert!(has_known_start(&payload) || !carries, "{:02x?}", payload);
-    }
-}
-
-/// Checks that an inner partial checksum is left unchanged if the outer UDP checksum is valid. This
-/// case arises when an application sends a captured frame over UDP.
+/// The VNI takes every value, and with it the outer checksum.
 #[test]
-fn valid_outer_checksum_leaves_inner_packet_unchanged() {
+fn an_outer_checksum_that_looks_partial_hides_no_inner_one() {
+    let (packet, field) = inner(false, false, &[7; 20]);
+    let first = encapsulate(0, false, true, &packet);
+    let (checksum, vni, at) = (26..28, 32..34, first.len() - packet.len() + field);
+    let mut lookalikes = 0;
+    for value in 0..=u16::MAX {
+        let mut good = first.clone();
+        good[vni.clone()].copy_from_slice(&value.to_be_bytes());
+        good[checksum.clone()].copy_from_slice(&pseudo_sum(&first));
+        crate::checksum::finish(&mut good[20..], udp::CHECKSUM);
+        lookalikes += usize::from(good[checksum.clone()] == pseudo_sum(&first));
+        let mut sent = good.clone();
+        sent[at..at + 2].copy_from_slice(&pseudo_sum(&packet));
+        assert!(finish(&mut sent));
+        assert_eq!(sent, good, "with VNI {value}");
+    }
+    assert!(lookalikes > 0);
+}
+
+/// An application sends a captured frame over UDP, with or without offload of its own checksum.
+#[test]
+fn a_captured_packet_keeps_its_partial_checksum() {
     let (mut packet, field) = inner(false, true, &[7; 40]);
-    let p = IpPacket::parse(&packet, kind(&packet)).unwrap();
-    let mark = fold(pseudo_header(p.src, p.dst, p.protocol, p.len - p.l4_offset));
-    packet[field..field + 2].copy_from_slice(&mark.to_be_bytes());
-    let mut sent = encapsulate(0, false, true, &packet);
-    let before = sent.clone();
-    assert!(!finish(&mut sent).finished);
-    assert_eq!(sent, before);
+    let partial = pseudo_sum(&packet);
+    packet[field..field + 2].copy_from_slice(&partial);
+    let good = encapsulate(0, false, true, &packet);
+    let mut sent = good.clone();
+    assert!(!finish(&mut sent));
+    assert_eq!(sent, good);
+    sent[26..28].copy_from_slice(&pseudo_sum(&good));
+    assert!(finish(&mut sent));
+    assert_eq!(sent, good);
 }
 
 #[test]
 fn ordinary_payloads_carry_nothing() {
-    let dns = [
-        0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 3, b'f', b'o', b'o', 0, 0, 1, 0, 1,
-    ];
-    let rtp = [0x80, 0, 0x12, 0x34, 0, 0, 0, 9, 1, 2, 3, 4, 5, 6, 7, 8];
-    let quic = [0x45; 64];
-    for payload in [&dns[..], &rtp, &quic, &[], &[0; 7], &[0; 64], &[0xff; 64]] {
-        assert_eq!(detect_in_udp(payload), None, "{payload:?}");
+    let rtp = [&[0x80, 0, 0x12, 0x34, 0, 0, 0, 9][..], &[0xd5; 164]].concat();
+    for payload in [&rtp[..], &[0x45; 64], &[], &[0; 7], &[0; 1400], &[0xff; 64]] {
+        assert!(!may_encapsulate(payload), "{payload:?}");
     }
 }

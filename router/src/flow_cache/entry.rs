@@ -4,7 +4,7 @@ use viaduct_encap::ethernet::HEADER_LEN as ETHERNET;
 use viaduct_encap::layout::ipv4::{self, HEADER_LEN as IPV4, VERSION_IHL};
 use viaduct_encap::layout::over_v4::{IP, PACKET as TUNNEL, UDP, VXLAN};
 use viaduct_encap::layout::{ethernet, udp};
-use viaduct_encap::{checksum, is_valid_outer_checksum, patch_v4};
+use viaduct_encap::{checksum, finish_nested, is_valid_outer_checksum, may_encapsulate, patch_v4};
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
@@ -129,8 +129,8 @@ impl CacheEntry for FlowCacheEntry {
             put(headers, 0, read_at::<ETHERNET, _>(&self.header, 0));
             decrement_ttl::<ETHERNET, _>(headers);
         }
-        if is_partial {
-            self.finish_checksum(packet);
+        let ip = packet.get_mut(header_len..)?;
+        if finish_checksum(ip, IPV4, field.wrapping_sub(IPV4), is_partial) {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         Some(PortId(self.egress))
@@ -145,19 +145,28 @@ impl FlowCacheEntry {
         (self.generation, last)
     }
 
-    fn finish_checksum(&self, packet: &mut [u8]) {
-        let l4 = packet.get_mut(usize::from(self.header_len)..);
-        if let Some(l4) = l4.and_then(|ip| ip.get_mut(IPV4..)) {
-            checksum::finish(l4, usize::from(self.checksum_offset).wrapping_sub(IPV4));
-        }
-    }
-
     /// Returns the pseudo-header sum, which a sender with checksum offload leaves in the checksum
     /// field.
     #[inline(always)]
     fn partial_checksum(&self, ip_len: u16) -> u16 {
         fold(u32::from(self.pseudo_header).wrapping_add(u32::from(ip_len.wrapping_sub(ipv4::LEN))))
     }
+}
+
+/// Completes a TCP or UDP packet's checksum if it `is_partial`, or that of a packet in its tunnel.
+/// `field` is the checksum's offset from `l4_at`. Returns whether it has completed one.
+#[inline(always)]
+pub(super) fn finish_checksum(ip: &mut [u8], l4_at: usize, field: usize, is_partial: bool) -> bool {
+    let Some(l4) = ip.get_mut(l4_at..) else {
+        return false;
+    };
+    if field == udp::CHECKSUM && l4.get(udp::HEADER_LEN..).is_some_and(may_encapsulate) {
+        return finish_nested(ip);
+    }
+    if is_partial {
+        checksum::finish(l4, field);
+    }
+    is_partial
 }
 
 /// Returns the sum of an outer IPv4 header, excluding its length and checksum.

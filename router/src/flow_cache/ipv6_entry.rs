@@ -6,7 +6,9 @@ use viaduct_encap::{IpPacket, checksum, is_valid_outer_checksum, patch_v6, write
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-use super::entry::{decrement_ttl, fixed_outer_sum, fold, outer_end, patch_outer, put};
+use super::entry::{
+    decrement_ttl, finish_checksum, fixed_outer_sum, fold, outer_end, patch_outer, put,
+};
 use super::ipv6_key::{Ipv6FlowKey, is_ipv6};
 use super::key::{TCP, UDP, read_at};
 use super::{CacheEntry, ForwardingDecision, IngressSide};
@@ -118,15 +120,14 @@ impl CacheEntry for Ipv6FlowEntry {
         let header_len = usize::from(self.header_len);
         let start = frame.start().wrapping_add(ip_at).checked_sub(header_len)?;
         let packet = frame.set_bounds(start, header_len.wrapping_add(length.into()))?;
-        let (ip, l4) = packet.get_mut(header_len..)?.split_at_mut_checked(l4_at)?;
+        let ip = packet.get_mut(header_len..)?;
         if l4_at == ipv6::HEADER_LEN {
             let hop_limit = ip.get_mut(ipv6::HOP_LIMIT)?;
             *hop_limit = hop_limit.wrapping_sub(1);
         } else {
             decrement_ttl::<0, { ipv4::HEADER_LEN }>(ip.first_chunk_mut()?);
         }
-        if u16::from_be_bytes(checksum) == partial {
-            checksum::finish(l4, field);
+        if finish_checksum(ip, l4_at, field, u16::from_be_bytes(checksum) == partial) {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         self.write_headers(packet, length)?;

@@ -2,7 +2,7 @@
 
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::icmp::IcmpError;
-use viaduct_encap::{IpPacket, MacAddr, NestedChecksumResult, Tunnel, decrement_hop_limit, flow};
+use viaduct_encap::{IpPacket, MacAddr, Tunnel, decrement_hop_limit, flow};
 use viaduct_fib::{Fib, NetworkId, NextHopState, Port, PortId, select_path};
 
 use super::parse::InnerPacket;
@@ -79,13 +79,12 @@ pub(super) fn transmit(
         return Err(too_big(inner, mtu));
     }
     decrement_ttl(frame, inner.network)?;
-    let encapsulates = finish_checksum(state, frame.packet(), &inner.ip);
+    finish_checksum(state, frame.packet(), &inner.ip);
     let egress = write_link_headers(frame, inner, path)?;
     Ok(ForwardingDecision {
         egress,
         mtu,
-        // A nested tunnel may hide a partial checksum in the flow's next packet.
-        cacheable: !encapsulates,
+        cacheable: true,
     })
 }
 
@@ -118,18 +117,12 @@ fn too_big(inner: &InnerPacket, mtu: u16) -> Verdict {
 }
 
 /// Completes the transport checksums that the sender left for checksum offload. If the sender runs
-/// its own tunnel, this includes the checksums of the packets inside that tunnel. Returns whether
-/// the packet encapsulates another packet.
+/// its own tunnel, this includes the checksums of the packets inside that tunnel.
 #[inline(always)]
-pub(super) fn finish_checksum(state: &mut WorkerState, ip: &mut [u8], packet: &IpPacket) -> bool {
-    let NestedChecksumResult {
-        finished,
-        encapsulates,
-    } = viaduct_encap::finish_all(ip, packet);
-    if finished {
+pub(super) fn finish_checksum(state: &mut WorkerState, ip: &mut [u8], packet: &IpPacket) {
+    if viaduct_encap::finish_all(ip, packet) {
         state.checksums_finished = state.checksums_finished.saturating_add(1);
     }
-    encapsulates
 }
 
 #[inline(always)]
