@@ -6,6 +6,7 @@ mod checksums;
 mod cold;
 mod distribution;
 mod fairness;
+mod fragments;
 mod generic_xdp;
 mod handover;
 mod known_flows;

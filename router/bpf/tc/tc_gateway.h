@@ -100,13 +100,15 @@ static __always_inline bool is_valid_sender(const struct outer_info *outer,
 __noinline int from_gateway_tunnel(struct __sk_buff *skb)
 {
 	struct decap_info decap = {};
-	struct packet_info pkt;
+	struct scratch *scratch = get_scratch();
+	struct packet_info *pkt;
 	__u32 key, *ifindex;
 	void *data, *end;
 	__u64 mac = 0;
 
 	// Older kernels check the MTU in a redirect.
-	if (!has_5_13 || skb->vlan_present || skb->pkt_type != PACKET_HOST || !may_be_vxlan(skb))
+	if (!has_5_13 || !scratch || skb->vlan_present || skb->pkt_type != PACKET_HOST ||
+	    !may_be_vxlan(skb))
 		return TC_ACT_UNSPEC;
 	pull_headers(skb, tunnel_headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	data = (void *)(long)skb->data;
@@ -115,14 +117,15 @@ __noinline int from_gateway_tunnel(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	key = EGRESS_DEVICE_KEY + decap.outer.is_ipv6;
 	ifindex = bpf_map_lookup_elem(&overlays, &key);
-	pkt = (struct packet_info){ .length = big_tcp_len(decap.outer.inner_frame_len) };
-	if (!ifindex || !parse_packet(decap.inner_eth, end, &pkt) || !is_tcp_or_udp(&pkt) ||
-	    decap.outer.inner_frame_len != ETH_HLEN + pkt.length)
+	pkt = &scratch->pkt;
+	*pkt = (struct packet_info){ .length = big_tcp_len(decap.outer.inner_frame_len) };
+	if (!ifindex || !parse_packet(decap.inner_eth, end, pkt) || !is_tcp_or_udp(pkt) ||
+	    decap.outer.inner_frame_len != ETH_HLEN + pkt->length)
 		return TC_ACT_UNSPEC;
 	copy_mac((__u8 *)&mac, decap.inner_eth->h_dest);
 	if (!may_tunnel_for_kernel() || !bpf_map_lookup_elem(&vteps, &decap.outer.dst) ||
-	    !is_valid_sender(&decap.outer, &pkt, is_tag((__u8 *)&mac)) ||
-	    !can_skip_vxlan_device(skb, &decap, &pkt) ||
+	    !is_valid_sender(&decap.outer, pkt, is_tag((__u8 *)&mac)) ||
+	    !can_skip_vxlan_device(skb, &decap, scratch) ||
 	    bpf_skb_adjust_room(skb, -(__s32)decap.outer_len, BPF_ADJ_ROOM_MAC, DECAP_FLAGS))
 		return TC_ACT_UNSPEC;
 	if (bpf_skb_store_bytes(skb, 0, &mac, ETH_ALEN, 0))

@@ -14,8 +14,8 @@
 
 #define DECAP_FLAGS (BPF_F_ADJ_ROOM_FIXED_GSO | (has_7_3 ? DECAP_L4_UDP : 0))
 
-// The arrival time of each flow bucket's last GRO packet.
-DEFINE_ARRAY(last_gro, FLOW_BUCKETS, __u64);
+// The time at which each flow bucket's last GRO packet or fragment went to the VXLAN device.
+DEFINE_ARRAY(last_detour, FLOW_BUCKETS, __u64);
 
 // Returns false if the linear data shows that a packet is not UDP. Does not pull any data.
 static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
@@ -34,26 +34,32 @@ static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
 	return false;
 }
 
-// Returns whether the kernel's VXLAN device has to decapsulate this packet. That applies to a GRO
-// packet, because without DECAP_L4_UDP a program cannot clear the tunnel GSO type. It also applies
-// to the flow's next packets, which could otherwise overtake the GRO packet.
-static __always_inline bool needs_vxlan_device(struct __sk_buff *skb, const struct packet_info *pkt)
+// Returns whether the flow of `scratch->pkt` has just taken a detour, or `starts` one.
+__noinline int is_on_detour(__u32 starts)
 {
-	__u64 now, *last_gro_ns;
+	struct scratch *scratch = get_scratch();
+	__u64 *detour_ns;
 	__u32 bucket;
 
-	if (has_7_3)
-		return false;
-	bucket = flow_hash(pkt) % FLOW_BUCKETS;
-	now = coarse_now_ns();
-	last_gro_ns = bpf_map_lookup_elem(&last_gro, &bucket);
-	if (!last_gro_ns)
+	if (!scratch)
 		return true;
-	if (skb->gso_size) {
-		*last_gro_ns = now;
-		return true;
-	}
-	return now - *last_gro_ns < VXLAN_DEVICE_TRANSIT_NS;
+	// A collision costs only a detour, so the ports and a part of the source address suffice.
+	bucket = *(__u32 *)scratch->pkt.ports ^ ((__u32 *)&scratch->pkt.saddr)[3];
+	bucket = (bucket * HASH_MULTIPLIER >> 32) % FLOW_BUCKETS;
+	detour_ns = bpf_map_lookup_elem(&last_detour, &bucket);
+	if (detour_ns && starts)
+		*detour_ns = scratch->detour_ns = scratch->now_ns;
+	return !detour_ns || scratch->now_ns - *detour_ns < VXLAN_DEVICE_TRANSIT_NS;
+}
+
+// Returns whether the kernel's VXLAN device has to decapsulate `scratch->pkt`. That applies to a GRO
+// packet, because without DECAP_L4_UDP a program cannot clear the tunnel GSO type. It also applies
+// to the packets after a GRO packet or a fragment, which they could otherwise overtake.
+static __always_inline bool needs_vxlan_device(struct __sk_buff *skb, const struct scratch *scratch)
+{
+	if (!has_7_3)
+		return is_on_detour(skb->gso_size);
+	return scratch->now_ns - scratch->detour_ns < VXLAN_DEVICE_TRANSIT_NS && is_on_detour(false);
 }
 
 // The kernel has already compared a unicast frame's MAC, which saves a lookup.
@@ -83,10 +89,12 @@ static __always_inline __u32 tunnel_headers_len(const void *data, const void *en
 // Returns whether a packet for the kernel can be decapsulated without the VXLAN device.
 static __always_inline bool can_skip_vxlan_device(struct __sk_buff *skb,
 						  const struct decap_info *decap,
-						  const struct packet_info *pkt)
+						  const struct scratch *scratch)
 {
+	const struct packet_info *pkt = &scratch->pkt;
+
 	return !decap->outer.has_udp_csum && decap->outer.is_ipv6 == pkt->is_ipv6 &&
-	       !((decap->outer.tos ^ pkt->tos) & ECN_MASK) && !needs_vxlan_device(skb, pkt);
+	       !((decap->outer.tos ^ pkt->tos) & ECN_MASK) && !needs_vxlan_device(skb, scratch);
 }
 
 // Adds the outer headers to a packet that the kernel has routed to a VXLAN device. Returns TC_ACT_OK,

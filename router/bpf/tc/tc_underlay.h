@@ -77,8 +77,7 @@ static __always_inline bool decapsulate_reply(struct __sk_buff *skb, const struc
 static __always_inline int classify_nat_reply(struct __sk_buff *skb, const struct decap_info *decap,
 					      struct scratch *scratch)
 {
-	scratch->nat.outer_len =
-		can_skip_vxlan_device(skb, decap, &scratch->pkt) ? decap->outer_len : 0;
+	scratch->nat.outer_len = can_skip_vxlan_device(skb, decap, scratch) ? decap->outer_len : 0;
 	if (has_nodeport && !is_tracked() && scratch->nat.outer_len && !may_have_nat(scratch) &&
 	    nodeport_match_reply(skb, scratch->nat.outer_len))
 		return NODEPORT_REPLY;
@@ -111,7 +110,7 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 	if (!can_deliver(skb, decap.dst.port, scratch->wire_len, mode))
 		return TC_ACT_UNSPEC;
 	// Verifying an outer UDP checksum is left to the kernel.
-	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, &scratch->pkt))
+	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, scratch))
 		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.port->network);
 	return decapsulate(skb, &decap, &scratch->pkt);
 }
@@ -206,11 +205,15 @@ __noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 {
 	struct packet_view view = skb_view(skb, skb->ifindex);
 	const struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
+	const struct scratch *scratch;
 	enum verdict verdict;
 
 	if (!dev)
 		return TC_ACT_UNSPEC;
 	verdict = steer_from_underlay(&view, dev, upcall_via_veth);
+	scratch = get_scratch();
+	if (verdict == VERDICT_PASS && scratch && scratch->flow.is_udp_fragment)
+		is_on_detour(true);
 	if (needs_trace(verdict))
 		trace_load_skb(skb, TRACE_UNDERLAY);
 	trace_report_verdict(verdict);

@@ -8,9 +8,10 @@
 // A worker applies DNAT before it routes a pod's packet, and reverse NAT after it has routed a
 // packet to a pod. A flow that needs both stays on the fast path.
 //
-// The kernel has to see a packet that revalidates its flow, and a NATed FIN or RST. In AF_XDP mode,
-// such a packet waits in the worker's queue like the rest of its flow. The worker then *reinjects*
-// it: the packet arrives on its interface again, and XDP passes it to the tc programs.
+// The kernel has to see a packet that revalidates its flow, a NATed FIN or RST, and the fragments
+// that conntrack reassembles. In AF_XDP mode, such a packet waits in the worker's queue like the
+// rest of its flow. The worker then *reinjects* it: the packet arrives on its interface again, and
+// XDP passes it to the tc programs. A datagram needs all its fragments, so only the first one waits.
 #ifndef VIADUCT_ADMISSION_H
 #define VIADUCT_ADMISSION_H
 
@@ -151,6 +152,14 @@ static __always_inline bool bypasses_kernel(const struct flow_entry *entry,
 	       (!entry->owner && (scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt)));
 }
 
+// Returns whether steering would leave the fragment in `scratch->pkt` to the kernel.
+static __always_inline bool kernel_reassembles(const struct flow_entry *entry,
+					       const struct scratch *scratch)
+{
+	return entry->has_nat || (scratch->flow.flags & TRACK_ENFORCED) ||
+	       (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt));
+}
+
 // Returns the `enum admission` of `scratch->pkt`, and tracks the packet if it is admitted. `ctx`
 // and `is_gso` are NULL for a packet from memif.
 static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
@@ -178,6 +187,10 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 	}
 	if (admission)
 		admission = admit_destination(scratch, admission, !is_gso);
+	if (is_gso && scratch->pkt.is_fragment)
+		return admission && scratch->xsk.stage && kernel_reassembles(entry, scratch) ?
+			       ADMIT_REINJECT :
+			       ADMIT_NONE;
 	action = admission ? check_policies(entry, scratch, is_evaluated) : FLOW_NEEDS_VERDICT;
 	if (action != FLOW_FORWARD)
 		return action == FLOW_NEEDS_RULES ? ADMIT_NEEDS_RULES : ADMIT_NONE;

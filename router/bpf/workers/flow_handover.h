@@ -1,15 +1,18 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Moves a flow between the fast path and a worker in AF_XDP mode, without reordering it.
+// Moves a flow between the fast path and a worker, without reordering it.
 //
-// A flow starts on the fast path, which queues nothing, so XDP can take it to a worker at any time
-// (xdp_known_flows.h). TCP waits for a few segments: a short connection gains nothing from a worker.
+// In AF_XDP mode, a flow starts on the fast path, which queues nothing, so XDP can take it to a
+// worker at any time (xdp_known_flows.h). TCP waits for a few segments: a short connection gains
+// nothing from a worker.
 //
 // A bulk flow returns to the fast path for good, in both directions. Its worker may still hold
 // packets, so the next ones become *followers*. They go to that worker through its upcall veth,
 // where the kernel segments them, and the worker sends them after its queued packets. The flow moves
 // once the worker has sent all followers. Meanwhile the other end's ACKs queue behind them, which
 // makes a TCP sender pause. A flow that does not pause moves after MAX_FOLLOWERS all the same.
+//
+// In every mode, the packets after a fragmented UDP datagram follow its fragments in the same way.
 //
 // A NATed flow has no followers.
 #ifndef VIADUCT_FLOW_HANDOVER_H
@@ -108,6 +111,30 @@ __noinline int follows_worker(void)
 		end->stage = STAGE_FOLLOWING + stage % MAX_WORKERS;
 	}
 	return true;
+}
+
+// Makes a flow's next packets follow the fragment in `scratch->pkt`. Returns the fragment's worker,
+// which is `worker` unless another one holds packets of the flow. A later fragment has no ports, but
+// arrives right after the first.
+__noinline int lead_with_fragment(__u32 worker)
+{
+	struct scratch *scratch = get_scratch();
+	struct flow_entry *entry;
+	struct flow_end *own;
+
+	if (!scratch)
+		return worker;
+	if (scratch->pkt.is_later_fragment)
+		return scratch->fragment_worker;
+	entry = scratch->flow.action ? lookup_entry(scratch, &scratch->flow.ref.key) : 0;
+	if (entry) {
+		own = own_end(entry, &scratch->flow.ref);
+		if (own->stage >= STAGE_ON_WORKER)
+			worker = own->stage;
+		own->followers_left = MAX_FOLLOWERS;
+		own->stage = STAGE_FOLLOWING + worker % MAX_WORKERS;
+	}
+	return scratch->fragment_worker = worker % MAX_WORKERS;
 }
 
 #endif

@@ -135,6 +135,7 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 			return false;
 		discount_damaged_rst(ip, view->end, pkt);
 		measure_segments(pkt, view->gso_size);
+		scratch->flow.is_udp_fragment = pkt->is_fragment && pkt->protocol == IPPROTO_UDP;
 		if (pkt->l4_hlen && !flow_track(scratch->flow.to_cluster | TRACK_UNVERIFIED) &&
 		    source_is_valid())
 			flow_track(scratch->flow.to_cluster);

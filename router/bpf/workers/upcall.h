@@ -36,7 +36,7 @@ struct upcall_mac {
 #define UPCALL_MAC_PREFIX { 0x02, 0x76, 0x64 }
 #define UPCALL_OWN_MAC 1 // the original source MAC was the pod's own
 #define UPCALL_FOLLOWER 2 // see flow_handover.h
-#define UPCALL_AWAITED 4 // the follower is counted in `followers_queued`
+#define UPCALL_AWAITED 4 // the follower or fragment is counted in `followers_queued`
 #define UPCALL_REINJECTED 8 // the port is the ingress interface (admission.h)
 
 static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
@@ -217,6 +217,8 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 		return VERDICT_PASS;
 	worker = scratch->flow.action == FLOW_FOLLOWS ? scratch->flow.leader % MAX_WORKERS :
 							select_worker(skb, dev);
+	if (scratch->flow.is_udp_fragment)
+		worker = (__u32)lead_with_fragment(worker) % dev->workers;
 	veth = lookup_upcall(worker);
 	beat = lookup_heartbeat(worker);
 	if (!veth || !beat)
@@ -228,14 +230,13 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	}
 	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
 	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
-	if (scratch->flow.action == FLOW_FOLLOWS) {
+	if (scratch->flow.action == FLOW_FOLLOWS)
 		flags = UPCALL_FOLLOWER;
-		if (!only_acknowledges(&scratch->pkt)) {
-			flags |= UPCALL_AWAITED;
-			count_followers(beat, scratch);
-		}
-	} else if (last_round) {
+	else if (last_round)
 		*last_round = beat->upcall_round;
+	if (scratch->flow.is_udp_fragment || (flags && !only_acknowledges(&scratch->pkt))) {
+		flags |= UPCALL_AWAITED;
+		count_followers(beat, scratch);
 	}
 	set_upcall_mac(eth, dev, flags);
 	count_outcome(OUTCOME_REDIRECTED);

@@ -10,16 +10,32 @@
 #include "../forward/redirect.h"
 #include "xdp_buff.h"
 
+// Parses the frame at `offset` into `scratch->pkt`. Returns whether it is a first UDP fragment.
+__noinline int parse_first_fragment(struct xdp_md *ctx, __u32 offset)
+{
+	struct ethhdr *eth = (void *)(long)ctx->data + (offset & 0xff);
+	void *end = (void *)(long)ctx->data_end;
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch || (void *)(eth + 1) > end)
+		return false;
+	scratch->pkt = (struct packet_info){};
+	return parse_flow(eth + 1, end, eth->h_proto, &scratch->pkt) && scratch->pkt.is_fragment &&
+	       scratch->pkt.l4_hlen && scratch->pkt.protocol == IPPROTO_UDP;
+}
+
 static __always_inline bool parse_for_worker(struct xdp_md *ctx, struct ethhdr *eth, void *end,
 					     struct packet_info *pkt)
 {
 	*pkt = (struct packet_info){};
-	if ((void *)(eth + 1) > end || !parse_packet(eth, end, pkt))
+	if ((void *)(eth + 1) > end ||
+	    xdp_frame_len(ctx) + sizeof(struct admission_header) > upcall_max_frame_len)
 		return false;
+	if (!parse_packet(eth, end, pkt))
+		return parse_first_fragment(ctx, (long)eth - (long)ctx->data);
 	discount_damaged_rst(eth + 1, end, pkt);
 	measure_segments(pkt, 0);
-	return pkt->ttl > 1 && !(pkt->tcp_flags & TCP_SYN) && !is_fragment_or_icmp_error(pkt) &&
-	       xdp_frame_len(ctx) + sizeof(struct admission_header) <= upcall_max_frame_len;
+	return pkt->ttl > 1 && !(pkt->tcp_flags & TCP_SYN) && !is_fragment_or_icmp_error(pkt);
 }
 
 // Prepares `admit_packet` for a pod's frame. Returns false if it cannot be admitted.

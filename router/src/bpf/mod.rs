@@ -314,7 +314,7 @@ impl BpfDatapath {
         // Only the programs use these maps, so close their descriptors.
         for own in [
             "route_cache",
-            "last_gro",
+            "last_detour",
             "queued_rounds",
             "handed",
             "upcall_usage",

@@ -12,7 +12,7 @@ const OWN_MAC_FLAG: u8 = 1;
 /// The flag of a frame that must follow its flow's queued packets
 /// (`router/bpf/workers/flow_handover.h`).
 pub(crate) const FOLLOWER_FLAG: u8 = 2;
-/// The flag of a follower that the worker has to report as sent.
+/// The flag of a follower or a fragment that the worker has to report as sent.
 pub(crate) const AWAITED_FLAG: u8 = 4;
 /// The flag of a frame that returns to its ingress interface (`router/bpf/workers/admission.h`).
 const REINJECTED_FLAG: u8 = 8;

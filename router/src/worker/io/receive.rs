@@ -104,7 +104,8 @@ impl WorkerIo {
         })
     }
 
-    /// Receives the upcall veth's next packet that is no follower, and sets the followers aside.
+    /// Receives the upcall veth's next packet. Sets followers and awaited fragments aside, and with
+    /// them the rest of the batch, which must not overtake them.
     fn receive_upcall(&mut self, link: usize, table: &Fib) -> Option<ReceivedPacket> {
         while self.followers.len() < BATCH {
             let mut packet = self.take(link, 0)?;
@@ -124,10 +125,10 @@ impl WorkerIo {
                 queue: 0,
                 admission,
             };
-            if !is_follower {
+            let is_awaited = flags & upcall::AWAITED_FLAG != 0;
+            if !is_follower && !is_awaited && self.followers.is_empty() {
                 return Some(received);
             }
-            let is_awaited = flags & upcall::AWAITED_FLAG != 0;
             self.followers.push_back((received, is_awaited));
         }
         None
