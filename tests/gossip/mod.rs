@@ -5,5 +5,6 @@ mod claims;
 mod gossip_diagnostics;
 mod gossip_underlay;
 mod membership;
+mod misconfigured_nodes;
 mod route_hijacking;
 mod trust;

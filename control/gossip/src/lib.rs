@@ -38,7 +38,7 @@ pub use cipher::{DatagramCipher, KeyId, KeyRing, MAX_DATAGRAM, SMALL_DATAGRAM};
 pub use datagram_error::DatagramError;
 pub use engine::{
     Announcement, Engine, EngineOptions, ForgetError, GossipEvent, Membership, NodeSnapshot,
-    OneWayPeer, OutdatedNode, RejectedRecord, SwimTimings,
+    OneWayPeer, OutdatedNode, OwnRejections, RejectedRecord, SwimTimings,
 };
 pub use identity::{
     IdentityError, NodeIdentity, load_key, load_or_create_node_key, raise_claim_timestamps, random,

@@ -1,6 +1,7 @@
 //! Reports the nodes known through gossip, and the problems between them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use viaduct_api::peers::{
@@ -10,6 +11,7 @@ use viaduct_gossip::{
     DatagramError, GossipNodeState, GossipStatus, OutdatedNode, PeerStatus, RecordContent,
     RejectedRecordStatus, StoreError, TrustError,
 };
+use viaduct_model::Cluster;
 
 use super::routes::rejection;
 use crate::problem::{NodeProblem, Subject};
@@ -219,6 +221,37 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
     all
 }
 
+/// Reports that this node has no peer because its cluster key differs from the cluster's. The
+/// evidence is datagrams with an unknown key from two known nodes, or from an older Node.
+pub(super) fn wrong_cluster_key(
+    status: &GossipStatus,
+    cluster: Option<&Cluster>,
+) -> Option<NodeProblem> {
+    if status.unknown_key_senders.is_empty() || status.nodes.len() > 1 {
+        return None;
+    }
+    let has_sent = |ip: &IpAddr| status.unknown_key_senders.contains(ip);
+    let seeds = status.configured.iter().flat_map(|it| &it.addresses);
+    let mut senders: BTreeSet<_> = seeds.map(SocketAddr::ip).filter(has_sent).collect();
+    let own = cluster.and_then(|it| it.nodes.get(&status.me.name));
+    let mut has_older_sender = false;
+    for node in cluster.iter().flat_map(|it| it.nodes.values()) {
+        if let Some(ip) = node.ips().all().find(has_sent) {
+            senders.insert(ip);
+            has_older_sender |= own.is_some_and(|own| node.created < own.created);
+        }
+    }
+    let first = senders.first();
+    let first = first.filter(|_| has_older_sender || senders.len() > 1)?;
+    let text = format!("this node has no peer: {first} uses another cluster key or cluster name");
+    let fix = "copy the other nodes' `key_file` and `cluster` in [gossip], and restart the agent";
+    Some(NodeProblem::serious(
+        Subject::Gossip,
+        text,
+        Some(fix.to_owned()),
+    ))
+}
+
 /// Reports the nodes that run an old version, and must be upgraded before they can exchange routes
 /// with this node.
 fn old_version(nodes: &[OutdatedNode]) -> Option<NodeProblem> {
@@ -250,15 +283,8 @@ fn old_version(nodes: &[OutdatedNode]) -> Option<NodeProblem> {
 fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
     let me = &status.me.name;
     let other_key = StoreError::Trust(TrustError::NotTheFirst);
-    let held = status
-        .refused_records
-        .iter()
-        .any(|r| r.node == *me && r.why == other_key);
-    let (who, why) = match status.refused_by.first() {
-        Some((who, why)) => (who.ip().to_string(), *why),
-        None if held => ("others".to_owned(), other_key),
-        None => return None,
-    };
+    let (who, why) = *status.refused_by.peers.first()?;
+    let who = who.ip().to_string();
     let named = status
         .nodes
         .values()
@@ -267,6 +293,11 @@ fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
             _ => false,
         });
     let who = named.map_or(who, |node| node.record.name.clone());
+    if !status.refused_by.is_excluded {
+        let text = format!("{who} seems misconfigured, and rejects this node's record: {why}");
+        let fix = format!("compare the name, [gossip] and the CA of {who} with this node's");
+        return Some(NodeProblem::minor(Subject::Gossip, text, Some(fix)));
+    }
     if why == other_key {
         let text = format!(
             "this node's record is rejected by {who}: it has a different key for the name {me}"
@@ -292,7 +323,12 @@ fn own_record_fix(why: StoreError) -> Option<String> {
         return None;
     };
     Some(match why {
-        TrustError::NoCertificate | TrustError::BadCertificate | TrustError::OldCertificate => {
+        TrustError::BadCertificate => {
+            "give this node the other nodes' CA (`ca_key_file`, or `ca_public_key` and a certificate \
+             from `viaduct ca sign`), and restart the agent"
+                .to_owned()
+        }
+        TrustError::NoCertificate | TrustError::OldCertificate => {
             "run `viaduct ca sign` on the output of this node's `viaduct identity`, \
              replace the certificate file, and send the agent SIGHUP; with `ca_key_file`, \
              remove that file and restart the agent"

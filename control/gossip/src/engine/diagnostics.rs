@@ -11,10 +11,10 @@ use crate::trust::TrustError;
 use crate::wire::Member;
 
 /// The maximum number of entries in each table of peer problems. Further entries are dropped.
-const MAX_ENTRIES: usize = 256;
+pub(super) const MAX_ENTRIES: usize = 256;
 /// How long the diagnostics keep reporting that a node's signed record of its prefixes and pods was
 /// rejected, counted from the most recent rejection.
-const REJECTION_TTL: Duration = Duration::from_secs(25);
+pub(super) const REJECTION_TTL: Duration = Duration::from_secs(25);
 /// How long the diagnostics keep reporting a peer that does not receive this node's datagrams,
 /// counted from the peer's last `Hello` message.
 const HELLO_TTL: Duration = Duration::from_secs(60);
@@ -59,9 +59,6 @@ pub struct OneWayPeer {
 #[derive(Debug, Default)]
 pub(crate) struct PeerDiagnostics {
     rejected: BTreeMap<String, RejectedRecord>,
-    /// The peers that reject this node's signed record of its prefixes and pods, with the reason
-    /// and time.
-    rejected_by: BTreeMap<SocketAddr, (StoreError, Duration)>,
     hellos: BTreeMap<SocketAddr, OneWayPeer>,
     /// The members whose gossip record has not been stored. Maps each member's name to the time at
     /// which SWIM reported the member as up.
@@ -119,17 +116,6 @@ impl PeerDiagnostics {
         self.missing_records.remove(node);
     }
 
-    /// Notes that `peer` has rejected this node's signed record of its prefixes and pods.
-    pub(super) fn note_rejected_by(&mut self, peer: SocketAddr, reason: StoreError, now: Duration) {
-        if self.rejected_by.len() >= MAX_ENTRIES {
-            self.rejected_by
-                .retain(|_, (_, at)| now.saturating_sub(*at) < REJECTION_TTL);
-        }
-        if self.rejected_by.len() < MAX_ENTRIES || self.rejected_by.contains_key(&peer) {
-            self.rejected_by.insert(peer, (reason, now));
-        }
-    }
-
     /// Notes a `Hello`, which indicates that its sender does not see this node as a member.
     pub(super) fn note_hello(&mut self, member: Member, from: SocketAddr, now: Duration) {
         if self.hellos.len() >= MAX_ENTRIES {
@@ -177,14 +163,6 @@ impl PeerDiagnostics {
         all.filter(|entry| now.saturating_sub(entry.at) < REJECTION_TTL)
             .cloned()
             .collect()
-    }
-
-    /// Returns the peers that recently rejected this node's signed record of its prefixes and pods,
-    /// with their reasons.
-    pub(crate) fn rejecting_peers(&self, now: Duration) -> Vec<(SocketAddr, StoreError)> {
-        let all = self.rejected_by.iter();
-        let recent = all.filter(|(_, (_, at))| now.saturating_sub(*at) < REJECTION_TTL);
-        recent.map(|(who, (why, _))| (*who, *why)).collect()
     }
 
     /// Returns the peers with one-way connectivity. Such a peer keeps sending `Hello` messages to
@@ -247,8 +225,6 @@ mod tests {
         assert!(all.rejected_records(s(11) + REJECTION_TTL).is_empty());
         all.note_accepted("a");
         assert!(all.rejected_records(s(12)).is_empty());
-        all.note_rejected_by(at(3), StoreError::Lives, s(1));
-        assert_eq!(all.rejecting_peers(s(2)), [(at(3), StoreError::Lives)]);
     }
 
     #[test]
@@ -281,14 +257,9 @@ mod tests {
         for n in 0..2_000 {
             all.note_rejection(&format!("n{n}"), at(1), StoreError::Lives, s(1));
             all.note_hello(member("a"), at(n), s(1));
-            all.note_rejected_by(at(n), StoreError::Lives, s(1));
             all.up(&member(&format!("n{n}")), false, s(1));
         }
         assert!(all.rejected.len() <= MAX_ENTRIES && all.hellos.len() <= MAX_ENTRIES);
-        assert!(all.rejected_by.len() <= MAX_ENTRIES && all.missing_records.len() <= MAX_ENTRIES);
-        // Expired entries make room for new ones.
-        let later = s(1) + REJECTION_TTL;
-        all.note_rejected_by(at(2_000), StoreError::Lives, later);
-        assert_eq!(all.rejecting_peers(later), [(at(2_000), StoreError::Lives)]);
+        assert!(all.missing_records.len() <= MAX_ENTRIES);
     }
 }

@@ -225,6 +225,10 @@ impl Engine {
         if first + hashes.len() > BUCKETS {
             return Err(DatagramError::Malformed);
         }
+        let own = NameHash::of(&self.membership.me().name);
+        if self.store.table(kind).is_shared(own, first, hashes) {
+            self.acceptance.note_holder(to);
+        }
 
         let to_message = match kind {
             TableKind::Nodes => GossipMessage::Ranges,

@@ -22,6 +22,11 @@ impl Engine {
     /// Validates a record that was received from a peer. If the record is new, stores it and queues
     /// it to be pushed to other peers.
     pub(super) fn handle_record(&mut self, from: SocketAddr, signed: &SignedRecord, now: Duration) {
+        // A peer that stores a record pushes it to other members, including its signer.
+        let own = self.store.head(&self.membership.me().name);
+        if own.is_some_and(|it| it.signed == *signed) {
+            return self.acceptance.note_holder(from);
+        }
         let may_live = |stored: &NodeRecord| self.may_be_alive(stored, now);
         let new = match self.store.validate(signed, may_live, self.clock) {
             Ok(Some(new)) => new,
@@ -120,18 +125,23 @@ impl Engine {
             from,
             why: reason,
         });
-        if let Some(record) = &decoded
-            && node == self.membership.me().name
-            && reason == StoreError::Trust(TrustError::NotTheFirst)
-            && signed.verify(&self.cluster).is_ok()
-        {
-            self.supersede_version(record.version, now);
+        let Some(record) = decoded else {
+            return;
+        };
+        let from_owner =
+            matches!(record.content, RecordContent::Here { gossip, .. } if gossip == from);
+        if from_owner {
+            self.acceptance.note_untrusted(from, &record, now);
         }
-        let from_owner = decoded.is_some_and(|record| match record.content {
-            RecordContent::Here { gossip, .. } => gossip == from,
-            _ => false,
-        });
-        if from_owner && should_notify && node != self.membership.me().name {
+        if node == self.membership.me().name {
+            if reason == StoreError::Trust(TrustError::NotTheFirst)
+                && signed.verify(&self.cluster).is_ok()
+            {
+                // The peer binds this node's name to another key.
+                self.acceptance.note_rejection(from, reason, now);
+                self.supersede_version(record.version, now);
+            }
+        } else if from_owner && should_notify {
             self.channel
                 .send(from, &GossipMessage::NotTaken { node, why: reason });
         }

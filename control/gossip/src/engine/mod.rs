@@ -9,6 +9,7 @@
 //!   repairs whatever the pushes missed, for example during a partition.
 
 mod absence;
+mod acceptance;
 mod api;
 mod channel;
 mod diagnostics;
@@ -38,6 +39,8 @@ use rand::{RngExt, SeedableRng};
 use ring::signature::Ed25519KeyPair;
 
 use self::absence::AbsenceTracker;
+use self::acceptance::Acceptance;
+pub use self::acceptance::OwnRejections;
 pub use self::api::{EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
 use self::channel::Channel;
 use self::diagnostics::PeerDiagnostics;
@@ -93,6 +96,7 @@ pub struct Engine {
     liveness: Liveness,
     transfers: RecordTransfers,
     pub(crate) diagnostics: PeerDiagnostics,
+    acceptance: Acceptance,
     v1_senders: V1Senders,
     /// The times at which this node first saw the other nodes' prefix claims (prefixes advertised
     /// as a node's own).
@@ -154,6 +158,7 @@ impl Engine {
             liveness: Liveness::default(),
             transfers: RecordTransfers::default(),
             diagnostics: PeerDiagnostics::default(),
+            acceptance: Acceptance::default(),
             v1_senders: V1Senders::default(),
             claim_history: ClaimHistory::default(),
             own_claims: OwnClaims::default(),
@@ -342,7 +347,7 @@ impl Engine {
             }
             GossipMessage::NotTaken { node, why } => {
                 if node == self.membership.me().name {
-                    self.diagnostics.note_rejected_by(from, why, now);
+                    self.acceptance.note_rejection(from, why, now);
                 }
             }
             GossipMessage::WasAway(name) => self.handle_absence_query(from, &name, now),

@@ -203,6 +203,7 @@ impl Engine {
                 }
                 MembershipChange::Down(member) => {
                     self.diagnostics.down(&member);
+                    self.acceptance.note_down(member.address);
                     self.liveness.down(&member);
                 }
                 MembershipChange::Renamed(old, new) => self.liveness.renamed(&old, &new),

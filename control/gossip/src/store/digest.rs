@@ -68,6 +68,13 @@ impl RecordTable {
             .collect()
     }
 
+    /// Returns whether a peer's `digest`, which starts at bucket number `first`, shows that the
+    /// peer has this table's version of the record `name`.
+    pub(crate) fn is_shared(&self, name: NameHash, first: usize, digest: &[u32]) -> bool {
+        let theirs = (bucket(name).checked_sub(first)).and_then(|it| digest.get(it));
+        self.get(name).is_some() && theirs == Some(&truncate_hash(self.digest()[bucket(name)]))
+    }
+
     /// Compares the local bucket hashes with those in a peer's `digest`, and returns summaries of
     /// the records in each bucket that differs. The first hash in `digest` belongs to bucket number
     /// `first`.

@@ -1,7 +1,7 @@
 //! The handle for querying and controlling the running gossip task.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::peers::PeerStatus;
 use crate::certificate::Certificate;
 use crate::datagram_error::DatagramError;
-use crate::engine::{Announcement, ForgetError, OutdatedNode};
+use crate::engine::{Announcement, ForgetError, OutdatedNode, OwnRejections};
 use crate::keys::{ClusterKeyStatus, KeyChange, KeyError};
 use crate::node::GossipNodes;
 use crate::pods::{PodGroup, PodsByNode};
@@ -37,9 +37,11 @@ pub struct GossipStatus {
     pub configured: Vec<PeerStatus>,
     /// The nodes whose records were recently rejected.
     pub refused_records: Vec<RejectedRecordStatus>,
-    /// The peers that reject this node's signed record of its prefixes and pods, with their
-    /// reasons.
-    pub refused_by: Vec<(SocketAddr, StoreError)>,
+    /// The peers that reject this node's record.
+    pub refused_by: OwnRejections,
+    /// The senders of datagrams with an unknown cluster key, since the last time that this node had
+    /// a live peer.
+    pub unknown_key_senders: BTreeSet<IpAddr>,
     /// The peers with one-way connectivity: this node receives their datagrams, but they do not
     /// receive this node's datagrams.
     pub one_way: Vec<OneWayStatus>,

@@ -6,10 +6,10 @@ mod listener;
 mod log_limiter;
 mod peers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,6 +52,8 @@ const PERSIST_DELAY: Duration = Duration::from_secs(2);
 const PERSIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of extra datagrams read per wakeup, so that a flood cannot starve the timers.
 const BATCH: usize = 64;
+/// The maximum number of entries in [`GossipStatus::unknown_key_senders`].
+const MAX_UNKNOWN_KEY_SENDERS: usize = 256;
 
 /// The options for starting [`Gossip`].
 #[derive(Clone, Debug)]
@@ -120,6 +122,7 @@ pub struct Gossip {
     log_limiter: SourceLogLimiter,
     dropped_datagrams: BTreeMap<DatagramError, u64>,
     rejected_records: BTreeMap<StoreError, u64>,
+    unknown_key_senders: BTreeSet<IpAddr>,
     yielded: Option<Member>,
 }
 
@@ -189,6 +192,7 @@ impl Gossip {
             log_limiter: SourceLogLimiter::default(),
             dropped_datagrams: BTreeMap::new(),
             rejected_records: BTreeMap::new(),
+            unknown_key_senders: BTreeSet::new(),
             yielded: None,
         };
         // Make the cached records visible before the task runs.
@@ -369,7 +373,8 @@ impl Gossip {
                     count: record.count,
                 })
                 .collect(),
-            refused_by: diagnostics.rejecting_peers(now),
+            refused_by: self.engine.own_rejections(now),
+            unknown_key_senders: self.unknown_key_senders.clone(),
             one_way: one_way
                 .map(|way| OneWayStatus {
                     node: way.member.name,
@@ -495,6 +500,7 @@ impl Gossip {
         let now = Instant::now();
         match event {
             GossipEvent::Up(member) => {
+                self.unknown_key_senders.clear();
                 info!(node = member.name, address = %member.address, "a node is reachable");
             }
             GossipEvent::Down(member) => {
@@ -503,6 +509,12 @@ impl Gossip {
             GossipEvent::Record(_) => {}
             GossipEvent::DatagramDropped { from, why } => {
                 *self.dropped_datagrams.entry(why).or_default() += 1;
+                if why == DatagramError::UnknownKey
+                    && self.engine.membership.count() == 0
+                    && self.unknown_key_senders.len() < MAX_UNKNOWN_KEY_SENDERS
+                {
+                    self.unknown_key_senders.insert(from.ip());
+                }
                 if self.log_limiter.allow(from.ip(), now) {
                     warn!(%from, "a gossip datagram was dropped: {why}");
                 }
