@@ -1,7 +1,13 @@
 //! Checks that a misconfigured node is not ready, and that the other nodes stay ready.
 
+use std::net::{SocketAddr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
+
+use viaduct_gossip::{
+    DatagramCipher, GossipMessage, KeyRing, NodeRecord, RecordContent, RecordVersion, SignedRecord,
+    load_or_create_node_key, random, unix_seconds,
+};
 
 use crate::common::{
     AgentSetup, CLUSTER, LONG_HEARTBEAT, Node, TestAgent, TestCa, Testbed, VtepAnnotation, wait_for,
@@ -88,4 +94,49 @@ fn only_the_node_with_the_wrong_cluster_key_is_not_ready() {
         !first.peers().rejected_datagrams.is_empty()
     });
     wait_for("the first node to be ready", || first.status().ready);
+}
+
+/// The peer's record of the first run is far ahead of the second run's clock.
+#[test]
+fn a_node_whose_clock_is_behind_announces_its_changes() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let first = bed.gossiping_agent(&nodes[0], &[], 1);
+    // A record for an unknown name may have any incarnation, so a past run can be simulated.
+    let name = bed.node_name(2);
+    let key = load_or_create_node_key(&bed.state(), &name).expect("a key");
+    let address = SocketAddr::from(([192, 0, 2, 2], 7950));
+    let incarnation = unix_seconds() + 90 * 24 * 3600;
+    let record = NodeRecord {
+        name: name.clone(),
+        part: 0,
+        version: RecordVersion {
+            incarnation,
+            change: 1,
+        },
+        instance: 1,
+        started: incarnation,
+        certificate: None,
+        content: RecordContent::Here {
+            gossip: address,
+            vteps: vec![address.ip()],
+            parts: 1,
+            networks: Vec::new(),
+        },
+    };
+    let signed = SignedRecord::new(&record, CLUSTER.0, &key).expect("a record");
+    let keys = KeyRing::new(CLUSTER.0, &[[0x1f; 32]]);
+    let mut cipher = DatagramCipher::new(keys, random().expect("random bytes"));
+    let message = GossipMessage::Records(vec![signed]).to_bytes();
+    let socket = (nodes[1].namespace).enter(|| UdpSocket::bind("192.0.2.2:0").expect("a socket"));
+    wait_for("the earlier run to be known", || {
+        let sent = socket.send_to(&cipher.encrypt(&message), "192.0.2.1:7950");
+        sent.is_ok() && !first.peer_state(&name).is_empty()
+    });
+    let second = bed.gossiping_agent(&nodes[1], &[], 1);
+    first.await_routes(&[2]);
+    second.await_routes(&[1]);
+    wait_for("the node to be a live member", || {
+        first.peer_state(&name) == "answers" && second.status().ready
+    });
 }

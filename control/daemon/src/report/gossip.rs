@@ -308,6 +308,13 @@ fn own_record_problem(status: &GossipStatus) -> Option<NodeProblem> {
         );
         return Some(NodeProblem::serious(Subject::Gossip, text, Some(fix)));
     }
+    if why == StoreError::Implausible {
+        let text = format!(
+            "this node's record is rejected by {who}: this node's clock is more than 30 days off"
+        );
+        let fix = "correct the clock (timedatectl), and restart the agent".to_owned();
+        return Some(NodeProblem::serious(Subject::Gossip, text, Some(fix)));
+    }
     let text = format!("this node's record is rejected by {who}: {why}");
     Some(NodeProblem::serious(
         Subject::Gossip,

@@ -8,7 +8,8 @@ use super::liveness::FORGET_GRACE;
 use super::own_record::{ConflictingRecord, NameState};
 use super::swim::member_from_record;
 use super::{Engine, EngineTimer, GossipEvent, OneWayPeer};
-use crate::record::{NodeRecord, RecordContent, SignedRecord};
+use crate::certificate::public_key;
+use crate::record::{MAX_SECONDS, NodeRecord, RecordContent, SignedRecord};
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::TrustError;
 use crate::wire::GossipMessage;
@@ -28,7 +29,14 @@ impl Engine {
             return self.acceptance.note_holder(from);
         }
         let may_live = |stored: &NodeRecord| self.may_be_alive(stored, now);
-        let new = match self.store.validate(signed, may_live, self.clock) {
+        // This node's clock may be behind that of its earlier runs, whose records it must supersede.
+        let is_signed_here = signed.key == public_key(&self.key);
+        let clock = if is_signed_here {
+            MAX_SECONDS
+        } else {
+            self.clock
+        };
+        let new = match self.store.validate(signed, may_live, clock) {
             Ok(Some(new)) => new,
             Ok(None) => return,
             Err(StoreError::Lives) if !self.is_confirmed_alive(signed, now) => {
@@ -44,6 +52,9 @@ impl Engine {
             // Refute a record issued in this node's name, and never store it.
             if record.content == RecordContent::Forgotten {
                 self.start_absence_poll(now);
+            }
+            if is_head && is_signed_here {
+                self.supersede_identity(record, now);
             }
             self.schedule_refutation(ConflictingRecord::from_record(record), now);
         } else {
@@ -134,16 +145,42 @@ impl Engine {
             self.acceptance.note_untrusted(from, &record, now);
         }
         if node == self.membership.me().name {
-            if reason == StoreError::Trust(TrustError::NotTheFirst)
-                && signed.verify(&self.cluster).is_ok()
-            {
-                // The peer binds this node's name to another key.
-                self.acceptance.note_rejection(from, reason, now);
-                self.supersede_version(record.version, now);
+            if signed.verify(&self.cluster).is_ok() {
+                self.handle_unusable_own_record(from, &record, reason, now);
             }
         } else if from_owner && should_notify {
             self.channel
                 .send(from, &GossipMessage::NotTaken { node, why: reason });
+        }
+    }
+
+    /// Handles a `record` in this node's name that the peer `from` holds, and this node rejects.
+    fn handle_unusable_own_record(
+        &mut self,
+        from: SocketAddr,
+        record: &NodeRecord,
+        reason: StoreError,
+        now: Duration,
+    ) {
+        // A running node with this name would raise its version in turn, for ever.
+        let is_relayed =
+            !matches!(record.content, RecordContent::Here { gossip, .. } if gossip == from);
+        match reason {
+            StoreError::Trust(TrustError::NotTheFirst) => {
+                self.acceptance.note_rejection(from, reason, now);
+                if is_relayed {
+                    self.supersede_version(record.version, now);
+                }
+            }
+            StoreError::Trust(TrustError::OldCertificate) | StoreError::Implausible
+                if is_relayed =>
+            {
+                // The peer ignores this node's record without a notice, because it seems older.
+                if !self.supersede_version(record.version, now) {
+                    (self.acceptance).note_rejection(from, StoreError::Implausible, now);
+                }
+            }
+            _ => {}
         }
     }
 

@@ -8,7 +8,7 @@ use super::pod_parts::PodParts;
 use super::{Engine, EngineTimer, GossipEvent};
 use crate::certificate::Certificate;
 use crate::record::{
-    MAX_JUMP, NodeRecord, RecordContent, RecordError, RecordVersion, SignedRecord,
+    MAX_JUMP, MAX_SECONDS, NodeRecord, RecordContent, RecordError, RecordVersion, SignedRecord,
 };
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::TrustError;
@@ -195,10 +195,11 @@ impl Engine {
         if self.name_state == NameState::Yielded {
             return Ok(());
         }
-        // Store the head first, because it declares which parts are valid.
+        // Store the head first, because it declares which parts are valid. The clock does not limit
+        // this node's own incarnation.
         for signed in &signed {
             if let OfferOutcome::Accepted { name, .. } =
-                self.store.offer(signed, |_| false, self.clock, now)
+                self.store.offer(signed, |_| false, MAX_SECONDS, now)
             {
                 self.queue_push(name, true, now);
             }
@@ -287,14 +288,14 @@ impl Engine {
     /// Raises the version of this node's gossip record above `stored`. `stored` is the version of a
     /// record that peers hold under this node's name, but that is signed with a different key.
     /// Without the higher version, the peers would ignore this node's record even after the name is
-    /// freed.
-    pub(super) fn supersede_version(&mut self, stored: RecordVersion, now: Duration) {
+    /// freed. Returns `false` if `stored` is too far ahead of the clock.
+    pub(super) fn supersede_version(&mut self, stored: RecordVersion, now: Duration) -> bool {
         let Some(own) = self.own.clone().filter(|own| own.version <= stored) else {
-            return;
+            return true;
         };
         let baseline = own.version.incarnation.max(self.clock);
         if stored.incarnation > baseline.saturating_add(MAX_JUMP) {
-            return;
+            return false;
         }
         let version = RecordVersion {
             incarnation: stored.incarnation.saturating_add(1),
@@ -302,6 +303,22 @@ impl Engine {
         };
         if let Err(error) = self.publish_records(own.announcement, version, true, now) {
             self.events.push(GossipEvent::AnnounceFailed(error));
+        }
+        true
+    }
+
+    /// Raises this node's SWIM incarnation above that of an earlier run at the same address, whose
+    /// `record` peers still hold. SWIM keeps only the highest incarnation at each address.
+    pub(super) fn supersede_identity(&mut self, record: &NodeRecord, now: Duration) {
+        let me = self.membership.me();
+        let is_elsewhere =
+            matches!(record.content, RecordContent::Here { gossip, .. } if gossip != me.address);
+        if !is_elsewhere && record.started >= me.incarnation {
+            let raised = Member {
+                incarnation: record.started.saturating_add(1),
+                ..me.clone()
+            };
+            self.run_swim(now, |foca, wanted| foca.change_identity(raised, wanted));
         }
     }
 
