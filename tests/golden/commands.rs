@@ -165,6 +165,7 @@ pub(super) const CASES: &[Case] = &[
     )
     .untyped(&[".problem"]),
     case("route del", &["{1} 10.244.9.0/24"]).untyped(&[".problem"]),
+    case("join", &["{3}"]),
     case("leave", &["{3}"]),
     case("forget", &["{1} {name-3}"]),
 ];

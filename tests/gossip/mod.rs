@@ -4,6 +4,7 @@ mod certificates;
 mod claims;
 mod gossip_diagnostics;
 mod gossip_underlay;
+mod leaving;
 mod membership;
 mod misconfigured_nodes;
 mod route_hijacking;

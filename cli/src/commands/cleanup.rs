@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use viaduct_config::RuntimeConfig;
 use viaduct_daemon::cleanup::{self, CleanupCounts};
+use viaduct_gossip::Departure;
 use viaduct_process::config::{RuntimeDirArgs, load};
 
 use crate::output::print::write_stdout;
@@ -33,7 +34,15 @@ impl CleanupArgs {
         if let Some(file) = self.router.config {
             let config = load(&file)?;
             let runtime = self.folders.apply_to(config.runtime)?;
-            return cleanup(&runtime, &config.node.name);
+            cleanup(&runtime, &config.node.name)?;
+            // Like the node's keys, its departure outlasts a cleanup.
+            let departure = (config.gossip).map(|it| Departure::new(&it.state, &config.node.name));
+            if departure.is_some_and(|it| it.is_recorded()) {
+                write_stdout(
+                    "the node has left the cluster, and stays out until `viaduct join`\n",
+                )?;
+            }
+            return Ok(());
         }
         let node = self.router.node.unwrap_or_default();
         anyhow::ensure!(

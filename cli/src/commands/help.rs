@@ -21,7 +21,7 @@ const GROUPS: [(&str, &str); 6] = [
         "Install and remove",
         "mount-bpffs install-cni uninstall-cni cleanup",
     ),
-    ("Manage gossip", "key identity ca forget leave"),
+    ("Manage gossip", "key identity ca forget leave join"),
     ("Configure manually", "pod route"),
 ];
 
@@ -70,6 +70,7 @@ const EXAMPLES: &[&str] = &[
     "ca new ca.key",
     "forget node-b",
     "leave",
+    "join",
     "pod add --interface veth-web --address 10.244.1.7",
     "pod del veth-web",
     "pod list",

@@ -178,6 +178,8 @@ enum Command {
     },
     /// Announce that this node is leaving permanently, so that peers drop its routes
     Leave(AgentClient),
+    /// Return to the cluster after `leave`
+    Join(AgentClient),
     /// Manage the shared gossip keys on this node
     #[command(subcommand)]
     Key(KeyCommand),
@@ -377,6 +379,7 @@ impl Command {
             Self::Peers(agent) => client::show(&Request::Peers, &agent, output::peers_text),
             Self::Forget { peer, agent } => client::show(&Request::Forget(peer), &agent, done_text),
             Self::Leave(agent) => client::show(&Request::Leave, &agent, done_text),
+            Self::Join(agent) => client::show(&Request::Join, &agent, done_text),
         }?;
         Ok(ExitCode::SUCCESS)
     }

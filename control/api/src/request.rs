@@ -69,6 +69,8 @@ pub enum Request {
     /// Announces that this node leaves the cluster permanently. The reply is
     /// [`Done`](crate::change::Done).
     Leave,
+    /// Undoes [`Leave`](Self::Leave). The reply is [`Done`](crate::change::Done).
+    Join,
     /// Makes all nodes of the cluster forget the dead node that has the given name. The reply is
     /// [`Done`](crate::change::Done).
     Forget(String),
@@ -100,6 +102,7 @@ impl fmt::Display for Request {
             Self::Key(request) => write!(f, "key {request}"),
             Self::RotateWireguardKey => f.write_str("rotate-wireguard-key"),
             Self::Leave => f.write_str("leave"),
+            Self::Join => f.write_str("join"),
             Self::Forget(node) => write!(f, "forget {node}"),
             Self::Change(change) => write!(f, "{change}"),
         }
@@ -144,6 +147,7 @@ impl FromStr for Request {
             ("key", Some(words)) => Self::Key(words.parse()?),
             ("rotate-wireguard-key", None) => Self::RotateWireguardKey,
             ("leave", None) => Self::Leave,
+            ("join", None) => Self::Join,
             ("forget", Some(node)) => Self::Forget(node.to_owned()),
             _ => Self::Change(line.parse()?),
         })
@@ -192,6 +196,7 @@ mod tests {
             ),
             ("rotate-wireguard-key", Request::RotateWireguardKey),
             ("leave", Request::Leave),
+            ("join", Request::Join),
             ("forget b", Request::Forget(text("b"))),
             (
                 r#"{"add":"port","entry":{"interface":"veth0"}}"#,

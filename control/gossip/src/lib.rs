@@ -14,6 +14,7 @@ mod certificate;
 mod cipher;
 mod claims;
 mod datagram_error;
+mod departure;
 mod engine;
 mod identity;
 mod keys;
@@ -36,6 +37,7 @@ pub use certificate::{
 };
 pub use cipher::{DatagramCipher, KeyId, KeyRing, MAX_DATAGRAM, SMALL_DATAGRAM};
 pub use datagram_error::DatagramError;
+pub use departure::Departure;
 pub use engine::{
     Announcement, Engine, EngineOptions, ForgetError, GossipEvent, Membership, NodeSnapshot,
     OneWayPeer, OutdatedNode, OwnRejections, RejectedRecord, SwimTimings,

@@ -122,7 +122,12 @@ impl ControlHandler {
                 public_key: self.encryption.rotate_key().await?.to_string(),
             }),
             Request::Leave => {
-                self.gossip()?.leave().await;
+                let left = self.gossip()?.leave().await.context(GOSSIP_STOPPED)?;
+                left.context("this node has not left")?;
+                to_json(&Done { done: true })
+            }
+            Request::Join => {
+                self.gossip()?.join().await.context(GOSSIP_STOPPED)??;
                 to_json(&Done { done: true })
             }
             Request::Forget(node) => {

@@ -179,6 +179,15 @@ fn key_changed(status: &GossipStatus, name: &str) -> bool {
 /// Peers that never respond are reported only if `has_configured_peers` is set. Peers that come
 /// from the cluster's Node objects need not run gossip.
 pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec<NodeProblem> {
+    if status.has_left {
+        let text = "this node has left the cluster (viaduct leave)".to_owned();
+        let fix = "run `viaduct join` to return, or stop the agent and run `viaduct cleanup`";
+        return vec![NodeProblem::serious(
+            Subject::Gossip,
+            text,
+            Some(fix.to_owned()),
+        )];
+    }
     let port = status.problem.iter();
     let mut all: Vec<_> = port
         .map(|why| {

@@ -52,7 +52,7 @@ pub use self::outdated::OutdatedNode;
 use self::outdated::V1Senders;
 use self::own_claims::OwnClaims;
 pub use self::own_record::ForgetError;
-use self::own_record::{ConflictingRecord, NameState, OwnRecord};
+use self::own_record::{ConflictingRecord, NameState, OwnRecord, Presence};
 pub use self::parts::Announcement;
 use self::pod_parts::PodParts;
 use self::seeds::Seeds;
@@ -122,6 +122,7 @@ pub struct Engine {
     /// The names of the nodes whose pods may have changed.
     pods_changed: BTreeSet<String>,
     name_state: NameState,
+    presence: Presence,
     /// A gossip record that another agent instance has published under this node's name, and that
     /// this node has not refuted yet. If there are several such records, this field holds the one
     /// with the highest version.
@@ -171,6 +172,7 @@ impl Engine {
             pods: None,
             pods_changed: BTreeSet::new(),
             name_state: NameState::Held,
+            presence: Presence::Member,
             rival: None,
             clock: 0,
             push_queue: Vec::new(),

@@ -102,7 +102,7 @@ impl OwnClaims {
     /// might have taken over the prefixes while this node was absent (unreachable for a long time,
     /// or removed from the cluster). The absence is assumed to have begun [`ABSENCE_WINDOW`] ago,
     /// so the check covers the peers' claims that were first seen after that time.
-    fn mark_absent(&mut self, kind: AbsenceVote, clock: u64) {
+    pub(super) fn mark_absent(&mut self, kind: AbsenceVote, clock: u64) {
         for key in &self.known {
             self.pending.entry(*key).or_insert(false);
         }

@@ -1,6 +1,7 @@
 //! Publishes this node's record and `forget` tombstones, and resolves conflicts over its name. A
 //! record is a node's signed advertisement of its prefixes or pods.
 
+use std::mem;
 use std::time::Duration;
 
 use super::parts::{Announcement, PartLayout};
@@ -40,6 +41,14 @@ pub(super) enum NameState {
     /// This node has given up its name to another node that uses the same name, and publishes no
     /// records.
     Yielded,
+}
+
+/// Whether this node belongs to the cluster.
+#[derive(Debug)]
+pub(super) enum Presence {
+    Member,
+    /// The node has left. It holds back its latest announcement until it joins again.
+    Left(Option<Announcement>),
 }
 
 /// The version and instance ID of a gossip record that another agent instance published under this
@@ -82,6 +91,10 @@ impl Engine {
     /// # Errors
     /// Fails if they are invalid or too large. The previous ones then stay advertised.
     pub fn announce(&mut self, content: Announcement, now: Duration) -> Result<(), RecordError> {
+        if let Presence::Left(withheld) = &mut self.presence {
+            *withheld = Some(content);
+            return Ok(());
+        }
         let (mut content, start) = (content, self.own.is_none());
         if start {
             self.own_claims.absent_since = self.clock;
@@ -260,13 +273,39 @@ impl Engine {
         Ok(())
     }
 
-    /// Announces that this node and its pods have left the cluster.
+    /// Returns whether this node has left the cluster.
+    pub const fn has_left(&self) -> bool {
+        matches!(self.presence, Presence::Left(_))
+    }
+
+    /// Announces this node again after it has left. Its prefixes may have been reassigned, so its
+    /// claims yield to all others.
+    ///
+    /// # Errors
+    /// Fails if the announcement is invalid or too large.
+    pub fn join(&mut self, now: Duration) -> Result<(), RecordError> {
+        let Presence::Left(withheld) = mem::replace(&mut self.presence, Presence::Member) else {
+            return Ok(());
+        };
+        if let Some(renewed) = foca::Identity::renew(self.membership.me()) {
+            self.run_swim(now, |foca, wanted| foca.change_identity(renewed, wanted));
+        }
+        if let Some(announcement) = withheld {
+            self.announce(announcement, now)?;
+        }
+        (self.own_claims).mark_absent(AbsenceVote::Forgotten, self.clock);
+        self.own_claims.reset_comparisons();
+        self.schedule_pending_claim_checks(now);
+        Ok(())
+    }
+
+    /// Announces that this node and its pods have left the cluster. The node announces nothing else
+    /// until it [joins](Self::join) again.
     pub fn leave(&mut self, now: Duration) {
-        if self.own.is_some()
-            && self
-                .publish_records(None, self.next_version(), true, now)
-                .is_ok()
-        {
+        if !self.has_left() {
+            self.presence = Presence::Left(self.own.as_ref().and_then(OwnRecord::announcement));
+        }
+        if (self.publish_records(None, self.next_version(), true, now)).is_ok() {
             for _ in 0..2 {
                 self.push(now);
             }

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::GossipError;
 use super::peers::PeerStatus;
 use crate::certificate::Certificate;
 use crate::datagram_error::DatagramError;
@@ -53,6 +54,8 @@ pub struct GossipStatus {
     /// The other node that uses the same name as this node. It is set only if this node has given
     /// up the name to that other node.
     pub yielded: Option<Member>,
+    /// Whether this node has left the cluster.
+    pub has_left: bool,
 }
 
 /// Details of the recently rejected records that have a given node name.
@@ -83,7 +86,8 @@ pub struct OneWayStatus {
 #[derive(Debug)]
 pub(super) enum GossipCommand {
     Status(oneshot::Sender<GossipStatus>),
-    Leave(oneshot::Sender<()>),
+    Leave(oneshot::Sender<Result<(), GossipError>>),
+    Join(oneshot::Sender<Result<(), GossipError>>),
     Announce(Announcement, oneshot::Sender<Result<(), RecordError>>),
     SetPods(
         Option<Vec<PodGroup>>,
@@ -202,16 +206,24 @@ impl GossipHandle {
         answer.await.ok()
     }
 
-    /// Announces that this node and its pods have left the cluster.
-    pub async fn leave(&self) {
+    /// Announces that this node and its pods have left the cluster, and persists that. Returns
+    /// `None` if the gossip task has stopped.
+    ///
+    /// # Errors
+    /// Fails if the state directory cannot be written. The node then stays a member.
+    pub async fn leave(&self) -> Option<Result<(), GossipError>> {
         let (reply, answer) = oneshot::channel();
-        if self
-            .requests
-            .send(GossipCommand::Leave(reply))
-            .await
-            .is_ok()
-        {
-            let _ = answer.await;
-        }
+        self.requests.send(GossipCommand::Leave(reply)).await.ok()?;
+        answer.await.ok()
+    }
+
+    /// Undoes [`leave`](Self::leave). Returns `None` if the gossip task has stopped.
+    ///
+    /// # Errors
+    /// Fails if the state directory cannot be written, or if this node's record is invalid.
+    pub async fn join(&self) -> Option<Result<(), GossipError>> {
+        let (reply, answer) = oneshot::channel();
+        self.requests.send(GossipCommand::Join(reply)).await.ok()?;
+        answer.await.ok()
     }
 }

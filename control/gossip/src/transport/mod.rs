@@ -28,6 +28,7 @@ use self::peers::{ConfiguredPeers, V1_PORT};
 use crate::certificate::Certificate;
 use crate::cipher::MAX_DATAGRAM;
 use crate::datagram_error::DatagramError;
+use crate::departure::Departure;
 use crate::engine::{Announcement, Engine, EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
 use crate::identity::{
     IdentityError, NodeIdentity, raise_claim_timestamps, random, unix_seconds, write_atomically,
@@ -86,7 +87,7 @@ pub struct GossipOptions {
     pub pods: Option<Vec<PodGroup>>,
 }
 
-/// An error that prevents gossip from starting.
+/// An error that prevents gossip from starting, or this node from leaving or joining.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
     /// The keys or the state directory cannot be used.
@@ -110,6 +111,7 @@ pub struct Gossip {
     /// The path of the record cache, `NODE.records`.
     cache_path: PathBuf,
     state_dir: PathBuf,
+    departure: Departure,
     /// The time of the next write of the record cache.
     persist_at: Instant,
     persist_task: Option<JoinHandle<()>>,
@@ -138,6 +140,7 @@ impl Gossip {
         let key_file = KeyFile::read(&options.key_file)?;
         let cluster = options.cluster;
         let cache_path = options.state.join(format!("{}.records", options.node));
+        let departure = Departure::new(&options.state, &options.node);
         let NodeIdentity { key, incarnation } =
             NodeIdentity::load_and_advance(&options.state, &options.node)?;
         let engine = EngineOptions {
@@ -162,6 +165,11 @@ impl Gossip {
         restore(&mut engine, &cache_path);
         let omitted = engine.set_pods(options.pods.as_deref(), Duration::ZERO)?;
         warn_of_omitted_pods(omitted);
+        if departure.is_recorded() {
+            // The engine gets no address, so it sends nothing.
+            warn!("this node has left the cluster; `viaduct join` undoes that");
+            engine.leave(Duration::ZERO);
+        }
         if let Some(announcement) = options.announcement {
             engine.announce(announcement, Duration::ZERO)?;
         }
@@ -178,6 +186,7 @@ impl Gossip {
             peers: ConfiguredPeers::new(options.peers, options.port),
             cache_path,
             state_dir: options.state,
+            departure,
             persist_at: Instant::now() + PERSIST_INTERVAL,
             persist_task: None,
             resolve_at: Instant::now(),
@@ -327,12 +336,25 @@ impl Gossip {
                 let _ = reply.send(self.engine.set_certificate(certificate, now));
             }
             GossipCommand::Leave(reply) => {
-                let now = self.now();
-                self.engine.leave(now);
-                self.flush();
-                let _ = reply.send(());
+                let _ = reply.send(self.leave());
+            }
+            GossipCommand::Join(reply) => {
+                let _ = reply.send(self.join());
             }
         }
+    }
+
+    fn leave(&mut self) -> Result<(), GossipError> {
+        self.departure.record()?;
+        warn!("this node leaves the cluster; `viaduct join` undoes that");
+        self.engine.leave(self.now());
+        self.flush();
+        Ok(())
+    }
+
+    fn join(&mut self) -> Result<(), GossipError> {
+        self.departure.erase()?;
+        Ok(self.engine.join(self.now())?)
     }
 
     fn change_keys(&mut self, change: &KeyChange) -> Result<Vec<ClusterKeyStatus>, KeyError> {
@@ -390,6 +412,7 @@ impl Gossip {
             refused: self.dropped_datagrams.clone(),
             records_refused: self.rejected_records.clone(),
             yielded: self.yielded.clone(),
+            has_left: self.engine.has_left(),
         }
     }
 
