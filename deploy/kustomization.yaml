@@ -6,9 +6,9 @@ resources:
   - rbac.yaml
   # Needs Kubernetes 1.30 or newer.
   - admission.yaml
-  # Only with [load_balancer]. Otherwise you can remove it.
-  - rbac-load-balancer.yaml
   - daemonset.yaml
+  # Only with [load_balancer].
+  #- rbac-load-balancer.yaml
   # Only with [ingress].
   #- ingress.yaml
   # Only if the cluster has the Gateway API CRDs.

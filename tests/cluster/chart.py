@@ -229,6 +229,12 @@ def kustomization_agrees():
     selected = [tomllib.loads(configuration(it)).get("underlay", {}).get("select") for it in defaults]
     if selected != [None, "node-ip"]:
         diff.append(f"only the chart must select the node's InternalIP, but the two select {selected}")
+    # The kustomization has one role for all features that only read.
+    writes = [
+        sorted(what for *_, what in permissions(it, "viaduct") if what.split()[1] not in ("get", "list", "watch"))
+        for it in defaults
+    ]
+    diff += differences(*writes)
     defaults = map(effect, defaults)
     return diff + differences(*({"objects": sorted(it), "config": it["viaduct.toml"]} for it in defaults))
 

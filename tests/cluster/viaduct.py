@@ -114,6 +114,9 @@ def provide(cluster, version=TODAY):
     configure(cluster, "viaduct.toml", {'["10.244.0.0/16"]': json.dumps(PODS)} | chosen, version)
     if cluster.proxy == "viaduct":
         configure(cluster, "kustomization.yaml", {"#- ingress.yaml": "- ingress.yaml"}, version)
+        # Earlier versions of deploy/ always have this role, or have no file for it.
+        if "#- rbac-load-balancer.yaml" in (folder / "kustomization.yaml").read_text():
+            configure(cluster, "kustomization.yaml", {"#- rbac-load-balancer": "- rbac-load-balancer"}, version)
     for setting in cluster.settings:
         choose(cluster, setting, version)
     if cluster.gossip:
