@@ -110,6 +110,9 @@ spec:
           volumeMounts:
             - name: config
               mountPath: /etc/viaduct
+            - name: metrics
+              mountPath: /etc/viaduct-metrics
+              readOnly: true
             - name: gossip
               mountPath: /etc/viaduct-gossip
               readOnly: true
@@ -140,6 +143,12 @@ spec:
         - name: config
           configMap:
             name: viaduct
+        # The token for which scrapers get the names of pods: docs/monitoring.md.
+        - name: metrics
+          secret:
+            secretName: viaduct-metrics
+            defaultMode: 0400
+            optional: true
         # Only with [gossip].
         - name: gossip
           secret:

@@ -67,6 +67,9 @@ spec:
           volumeMounts:
             - name: config
               mountPath: /etc/viaduct
+            - name: metrics
+              mountPath: /etc/viaduct-metrics
+              readOnly: true
             - name: run
               mountPath: /run/viaduct
             - name: state
@@ -75,6 +78,11 @@ spec:
         - name: config
           configMap:
             name: viaduct
+        # The token for which scrapers get the names of Ingresses: docs/monitoring.md.
+        - name: metrics
+          secret:
+            secretName: viaduct-metrics
+            optional: true
         - name: run
           emptyDir: {}
         - name: state

@@ -207,6 +207,9 @@ spec:
           volumeMounts:
             - name: config
               mountPath: /etc/viaduct
+            - name: metrics
+              mountPath: /etc/viaduct-metrics
+              readOnly: true
             - name: run
               mountPath: /run/viaduct
             - name: state
@@ -233,6 +236,12 @@ spec:
         - name: config
           configMap:
             name: viaduct
+        # The token for which scrapers get the names of pods: docs/monitoring.md.
+        - name: metrics
+          secret:
+            secretName: viaduct-metrics
+            defaultMode: 0400
+            optional: true
         - name: run
           hostPath:
             path: /run/viaduct

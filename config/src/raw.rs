@@ -327,6 +327,7 @@ pub(crate) struct Ingress {
 pub(crate) struct Metrics {
     pub(crate) listen: Option<List<String>>,
     pub(crate) per_pod: Option<bool>,
+    pub(crate) token_file: Option<Text>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -18,7 +18,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The agent on {{ $labels.instance }} is not ready.
-          description: The first line of `viaduct status` shows the reason, as does /readyz.
+          description: The first line of `viaduct status` shows the reason.
       - alert: ViaductRestarts
         expr: changes(process_start_time_seconds{job="viaduct"}[1h]) > 3
         labels: {severity: warning}

@@ -57,7 +57,8 @@ masquerade:
   enabled: true
 # Lets pods send from further addresses: [{pods: [vpn/gateway-*], prefixes: [10.8.0.0/24]}].
 sourceGrants: []
-# Serves Prometheus metrics on TCP port 7951 of each node.
+# Serves Prometheus metrics on TCP port 7951 of each node. A scraper gets the names of pods only
+# for the token in the Secret viaduct-metrics, which Helm generates: see docs/monitoring.md.
 metrics:
   enabled: true
 # Sends pod traffic without VXLAN to nodes on the same link.

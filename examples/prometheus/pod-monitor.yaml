@@ -7,4 +7,5 @@ spec:
   selector: {matchLabels: {app.kubernetes.io/name: viaduct}}
   podMetricsEndpoints:
     - portNumber: 7951
+      authorization: {credentials: {name: viaduct-metrics, key: token}}
       relabelings: [{sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}]

@@ -1,6 +1,8 @@
 # A job for Prometheus' configuration file.
 scrape_configs:
   - job_name: viaduct
+    # A copy of the token in the Secret viaduct/viaduct-metrics.
+    authorization: {credentials_file: /etc/prometheus/viaduct-metrics/token}
     kubernetes_sd_configs:
       - role: pod
         namespaces: {names: [viaduct]}

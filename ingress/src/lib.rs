@@ -48,6 +48,7 @@ use viaduct_api::ingress::{HttpRequest, ProblemReport, RequestOutcome, RouteRepo
 use viaduct_config::IngressBehavior;
 use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
 use viaduct_model::{Cluster, INGRESS_SERVICE, ObjectName, Problem};
+use viaduct_process::access::Access;
 
 use self::backend::external_name;
 use self::backend::resolver::Resolver;
@@ -236,11 +237,13 @@ impl IngressProxy {
         })
     }
 
-    /// Registers the proxy's metrics with `registry`.
-    pub fn register(&self, registry: &mut Registry) {
-        let access = self.shared.access.as_ref();
-        let lost = access.map_or_else(Counter::default, |it| it.lost.clone());
-        self.shared.metrics.register(registry, lost);
+    /// Returns the metrics that a scraper with this `access` may read.
+    pub fn metrics(&self, access: Access) -> Registry {
+        let log = self.shared.access.as_ref();
+        let lost = log.map_or_else(Counter::default, |it| it.lost.clone());
+        let mut registry = Registry::default();
+        self.shared.metrics.register(&mut registry, access, lost);
+        registry
     }
 
     /// Subscribes to the updates that are waiting to be written to the API server. The updates are

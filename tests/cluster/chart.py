@@ -2,12 +2,14 @@
 
 import base64
 import difflib
+import http.server
 import itertools
 import json
 import re
 import shutil
 import subprocess
 import tempfile
+import threading
 import tomllib
 from pathlib import Path
 
@@ -479,6 +481,67 @@ def keys_are_random():
     return wrong + ["existingSecret is ignored"] * (secret in render("gossip.enabled=true,gossip.existingSecret=own"))
 
 
+def render_token(secrets):
+    """Renders the metrics token against a mock API server, which has the Secrets with these names."""
+    resources = [
+        {"name": "namespaces", "kind": "Namespace", "namespaced": False, "verbs": ["get"]},
+        {"name": "secrets", "kind": "Secret", "namespaced": True, "verbs": ["get"]},
+    ]
+    replies = {
+        "/version": {"major": "1", "minor": "33", "gitVersion": "v1.33.0"},
+        "/api": {"kind": "APIVersions", "versions": ["v1"]},
+        "/apis": {"kind": "APIGroupList", "groups": []},
+        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": resources},
+        "/api/v1/namespaces/kube-system": {"kind": "Namespace"},
+    } | {f"/api/v1/namespaces/viaduct/secrets/{it}": {"kind": "Secret"} for it in secrets}
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            reply = replies.get(self.path.split("?")[0])
+            self.send_response_only(200 if reply else 404)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            missing = {"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404}
+            self.wfile.write(json.dumps({"apiVersion": "v1"} | (reply or missing)).encode())
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server, tempfile.TemporaryDirectory() as temporary:
+        # The mock knows none of the other templates' kinds.
+        chart = shutil.copytree(CHART, Path(temporary, "chart"), ignore=shutil.ignore_patterns("templates"))
+        (chart / "templates").mkdir()
+        shutil.copy(CHART / "templates/metrics-token.yaml", chart / "templates")
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        options = ["--dry-run=server", f"--kube-apiserver=http://127.0.0.1:{server.server_port}"]
+        options += ["--kubeconfig=/dev/null", "--disable-openapi-validation"]
+        try:
+            manifest = output(helm.program(), "template", "viaduct", chart, "-n", "kube-system", *options)
+        finally:
+            server.shutdown()
+    return parse(manifest) if manifest.strip() else {}
+
+
+def metrics_token_is_generated_once():
+    """Checks that only a real installation gets a token, and that the pods and the PodMonitor use it."""
+    name = "viaduct-metrics"
+    key = ("Secret", "viaduct", name)
+    first, second = (render_token([])[key] for _ in range(2))
+    wrong = ["two installations have the same token"] * (first["data"] == second["data"])
+    wrong += ["a rollback would delete the token"] * ("helm.sh/hook" not in first["metadata"]["annotations"])
+    wrong += ["an existing token is replaced"] * (key in render_token([name]))
+    objects = render("ingress.enabled=true")
+    wrong += ["helm template prints a token"] * (key in objects)
+    access = (viaduct.ROOT / "control/process/src/access.rs").read_text()
+    for daemon in ("viaduct", "viaduct-ingress"):
+        pod = objects["DaemonSet", "viaduct", daemon]["spec"]["template"]["spec"]
+        volume = next(it for it in pod["volumes"] if it.get("secret", {}).get("secretName") == name)
+        mount = next(it for it in pod["containers"][0]["volumeMounts"] if it["name"] == volume["name"])
+        if not volume["secret"].get("optional") or f'"{mount["mountPath"]}/token"' not in access:
+            wrong.append(f"{daemon} needs the token to start, or does not find it")
+    (monitor,) = parse((viaduct.ROOT / "examples/prometheus/pod-monitor.yaml").read_text()).values()
+    (field,) = first["data"]
+    credentials = monitor["spec"]["podMetricsEndpoints"][0]["authorization"]["credentials"]
+    return wrong + differences({"name": name, "key": field}, credentials)
+
+
 def versions_agree():
     """Compares the chart's versions with the crates'."""
     version = tomllib.loads((viaduct.ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
@@ -520,5 +583,6 @@ def check():
         "tolerations, labels and the like reach the pods": pod_values_are_rendered(),
         "--reuse-values renders the same objects": released_values_are_enough(),
         "gossip keys are random": keys_are_random(),
+        "the metrics token is generated once": metrics_token_is_generated_once(),
         "the chart has the version of the crates": versions_agree(),
     }

@@ -1,5 +1,6 @@
 //! Tests of flows, captures, metrics and live views.
 
+mod access;
 mod captures;
 mod flows;
 pub(crate) mod metrics;

@@ -357,6 +357,9 @@ fn local_traffic_policy_keeps_external_clients_on_their_node() {
             let reply = outside.http(&format!("http://{node}:30999/any/path"), &[]);
             reply.is_some_and(|(found, body)| found == status && body.contains(&local))
         });
+        let reply = outside.http(&format!("http://{node}:30999/"), &[]);
+        let (_, body) = reply.expect("a response");
+        assert!(!body.contains("namespace"), "{body}");
         wait_for(&format!("{node} to be healthy"), || {
             let reply = outside.http(&format!("http://{node}:10256/"), &[]);
             reply.is_some_and(|it| it.0 == 200)

@@ -407,6 +407,8 @@ pub struct MetricsConfig {
     pub listen: Vec<SocketAddr>,
     /// Whether to export per-pod counters.
     pub per_pod: bool,
+    /// The file with the scrapers' bearer token, if it is not the default one.
+    pub token_file: Option<PathBuf>,
 }
 
 /// The default TCP port for the status page. It is the next port after [`DEFAULT_METRICS_PORT`].

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
+use std::path::PathBuf;
 
 use ipnet::IpNet;
 use toml::Spanned;
@@ -36,9 +37,18 @@ pub(super) fn metrics(
             found.into_iter().map(|(address, _)| address).collect()
         }
     };
+    let token_file = raw.token_file.as_ref().map(|text| {
+        // The message omits the value, which may be the token itself.
+        if !text.get_ref().starts_with('/') {
+            let message = "`token_file` must be the absolute path of a file with the token";
+            problems.report(&text.span(), message.to_owned());
+        }
+        PathBuf::from(text.get_ref())
+    });
     Some(MetricsConfig {
         listen,
         per_pod: raw.per_pod.unwrap_or(true),
+        token_file,
     })
 }
 

@@ -54,6 +54,7 @@ fn invalid_values_are_reported() {
             "listen = ['127.0.0.1', '[::]:7951']",
             "[::]:7951 includes 127.0.0.1:7951",
         ),
+        ("token_file = 'token'", "must be the absolute path"),
         ("port = 9000", "unknown key `port`"),
     ] {
         let reported = errors(&with(lines)).to_string();

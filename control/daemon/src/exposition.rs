@@ -42,6 +42,15 @@ impl ExpositionFormat {
     }
 }
 
+/// The labels whose values never name a tenant's object. A series with any other label is served only
+/// to authorised scrapers, so a new label is private until it is listed here.
+#[rustfmt::skip]
+const PUBLIC_LABELS: &[&str] = &[
+    "answered", "by", "direction", "fate", "kind", "network", "node", "outcome", "peer", "port",
+    "prefix", "rcode", "reason", "served", "source", "state", "subject", "table", "tier", "version",
+    "worker",
+];
+
 /// Label names and values, sorted by name.
 type MetricLabels = Vec<(&'static str, String)>;
 
@@ -179,6 +188,23 @@ impl Metrics {
             values: BTreeMap::new(),
         });
         self.0.last_mut().expect("it was added")
+    }
+
+    /// Returns the series that name no tenant's object.
+    pub(crate) fn anonymous(&self) -> Self {
+        let is_public = |labels: &MetricLabels| {
+            let mut labels = labels.iter();
+            labels.all(|(name, value)| value.is_empty() || PUBLIC_LABELS.contains(name))
+        };
+        let families = self.0.iter().map(|family| {
+            let public = family.values.iter().filter(|(labels, _)| is_public(labels));
+            let values = public.map(|(labels, value)| (labels.clone(), value.clone()));
+            MetricFamily {
+                values: values.collect(),
+                ..*family
+            }
+        });
+        Self(families.collect())
     }
 
     /// Encodes the metrics in a text format.

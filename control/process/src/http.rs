@@ -1,12 +1,12 @@
-//! A small HTTP server for metrics and health checks. Clients are unauthenticated, so connections
-//! are limited in number and duration. All connections share one thread, and never block the packet
+//! A small HTTP server for metrics and health checks. Any client may connect, so connections are
+//! limited in number and duration. All connections share one thread, and never block the packet
 //! workers or the control plane.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
-use std::net::{self, Ipv4Addr, SocketAddr};
+use std::net::{self, IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -32,6 +32,10 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// The delay after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The client's IP address, which every request has as an extension.
+#[derive(Clone, Copy)]
+pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
 /// The thread that runs the HTTP servers. Dropping the handle stops and joins it.
 pub struct HttpThread {
@@ -143,7 +147,7 @@ pub async fn accept<F>(
     let mut connections = VecDeque::<HttpConnection>::new();
     loop {
         tokio::select! {
-            Ok((stream, _)) = listener.accept() => {
+            Ok((stream, peer)) = listener.accept() => {
                 connections.retain(|client| !client.task.is_finished());
                 if connections.len() >= MAX_CLIENTS {
                     // Evict the oldest client that has not sent a request, since the others finish
@@ -154,7 +158,8 @@ pub async fn accept<F>(
                     }
                 }
                 let sent_request = Arc::<AtomicBool>::default();
-                let serving = serve_client(stream, handler.clone(), Arc::clone(&sent_request));
+                let client = ClientAddress(peer.ip());
+                let serving = serve_client(stream, client, handler.clone(), Arc::clone(&sent_request));
                 connections.push_back(HttpConnection { task: clients.spawn(serving), sent_request });
             }
             Some(_) = clients.join_next() => {}
@@ -171,12 +176,14 @@ struct HttpConnection {
 
 async fn serve_client<F>(
     stream: TcpStream,
+    client: ClientAddress,
     handler: impl Fn(Request<Incoming>) -> F,
     sent_request: Arc<AtomicBool>,
 ) where
     F: Future<Output = Response<String>>,
 {
-    let answer = service_fn(|request| {
+    let answer = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(client);
         sent_request.store(true, Ordering::Relaxed);
         let answer = handler(request);
         async { Ok::<_, Infallible>(answer.await) }
@@ -199,7 +206,7 @@ mod tests {
 
     use super::*;
 
-    const LOCALHOST: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    const LOCALHOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
     /// Runs `test` against an HTTP server whose responses are `length` bytes long.
     async fn with_server<T: Future<Output = ()>>(

@@ -2,6 +2,7 @@
 //! signals, resource limits, and the small HTTP server for metrics, health checks and web pages.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod config;
 pub mod escape;
 pub mod http;

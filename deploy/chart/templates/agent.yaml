@@ -115,6 +115,9 @@ spec:
           volumeMounts:
             - name: config
               mountPath: /etc/viaduct
+            - name: metrics
+              mountPath: /etc/viaduct-metrics
+              readOnly: true
             {{- if .Values.gossip.enabled }}
             - name: gossip
               mountPath: /etc/viaduct-gossip
@@ -156,6 +159,12 @@ spec:
         - name: config
           configMap:
             name: viaduct
+        # The token for which scrapers get the names of pods: docs/monitoring.md.
+        - name: metrics
+          secret:
+            secretName: viaduct-metrics
+            defaultMode: 0400
+            optional: true
         {{- if .Values.gossip.enabled }}
         - name: gossip
           secret:

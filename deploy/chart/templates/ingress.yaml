@@ -76,6 +76,9 @@ spec:
           volumeMounts:
             - name: config
               mountPath: /etc/viaduct
+            - name: metrics
+              mountPath: /etc/viaduct-metrics
+              readOnly: true
             - name: run
               mountPath: /run/viaduct
             - name: state
@@ -84,6 +87,11 @@ spec:
         - name: config
           configMap:
             name: viaduct-ingress
+        # The token for which scrapers get the names of Ingresses: docs/monitoring.md.
+        - name: metrics
+          secret:
+            secretName: viaduct-metrics
+            optional: true
         - name: run
           emptyDir: {}
         - name: state

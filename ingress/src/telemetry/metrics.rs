@@ -3,6 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use viaduct_process::access::Access;
 
 use super::requests::RequestMetrics;
 
@@ -22,9 +23,9 @@ pub(crate) struct ProxyMetrics {
 }
 
 impl ProxyMetrics {
-    /// Registers all metrics with `registry`. `lost` counts the dropped access log lines.
-    pub(crate) fn register(&self, registry: &mut Registry, lost: Counter) {
-        self.requests.register(registry);
+    /// Registers the metrics that `access` permits. `lost` counts the dropped access log lines.
+    pub(crate) fn register(&self, registry: &mut Registry, access: Access, lost: Counter) {
+        self.requests.register(registry, access);
         registry.register(
             "viaduct_ingress_connections",
             "Client connections",

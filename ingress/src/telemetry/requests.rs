@@ -11,6 +11,7 @@ use ahash::HashMap;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
+use viaduct_process::access::Access;
 
 use super::lock;
 
@@ -92,7 +93,16 @@ impl RequestMetrics {
         worker
     }
 
-    pub(super) fn register(&self, registry: &mut Registry) {
+    pub(super) fn register(&self, registry: &mut Registry, access: Access) {
+        registry.register(
+            "viaduct_ingress_open_requests",
+            "Requests in flight",
+            Summed(self.clone(), Kind::Open),
+        );
+        // The other series name Ingresses and routes.
+        if access == Access::Anonymous {
+            return;
+        }
         registry.register(
             "viaduct_ingress_requests",
             "Completed requests, by Ingress and status; 0: the client disconnected first",
@@ -103,11 +113,6 @@ impl RequestMetrics {
             "Time from the request header to the end of the response",
             Unit::Seconds,
             Summed(self.clone(), Kind::Duration),
-        );
-        registry.register(
-            "viaduct_ingress_open_requests",
-            "Requests in flight",
-            Summed(self.clone(), Kind::Open),
         );
     }
 
@@ -204,7 +209,7 @@ mod tests {
     #[test]
     fn a_scrape_sums_the_workers() {
         let (metrics, mut registry) = (RequestMetrics::default(), Registry::default());
-        metrics.register(&mut registry);
+        metrics.register(&mut registry, Access::Full);
         for milliseconds in [500, 60_000] {
             let worker = metrics.add_worker();
             worker.begin_request();

@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
 use tokio::time::sleep;
+use viaduct_process::access::Access;
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_services::{HealthCheck, health_checks};
 
@@ -41,8 +42,9 @@ enum HealthCheckState {
 }
 
 impl HealthCheckState {
-    /// Returns the response to a request for `path`, in kube-proxy's format.
-    fn response(&self, path: &str) -> Response<String> {
+    /// Returns the response to a request for `path`, in kube-proxy's format. Load balancers read
+    /// only the status and the weight, so an anonymous client does not get the Service's name.
+    fn response(&self, path: &str, access: Access) -> Response<String> {
         let (good, body) = match self {
             Self::Node { healthy, leaving } => (
                 *healthy && (!leaving || path == LIVEZ_PATH),
@@ -50,11 +52,14 @@ impl HealthCheckState {
             ),
             Self::Service { healthy, check } => {
                 let HealthCheck { service, local } = check;
-                let body = json!({
-                    "service": { "namespace": service.namespace, "name": service.name },
+                let mut body = json!({
                     "localEndpoints": local,
                     "serviceProxyHealthy": healthy,
                 });
+                if access == Access::Full {
+                    body["service"] =
+                        json!({ "namespace": service.namespace, "name": service.name });
+                }
                 (*healthy && *local > 0, body)
             }
         };
@@ -134,7 +139,7 @@ fn sync_servers(
         let check = Arc::new(Mutex::new(check));
         let (state, heartbeat) = (Arc::clone(&check), heartbeat.clone());
         let handler = move |request: Request<Incoming>| {
-            std::future::ready(respond(&state, &heartbeat, request.uri().path()))
+            std::future::ready(respond(&state, &heartbeat, &request))
         };
         match HttpServer::start((Ipv6Addr::UNSPECIFIED, port).into(), handler) {
             Ok(server) => {
@@ -160,7 +165,7 @@ fn sync_servers(
 fn respond(
     check: &Mutex<HealthCheckState>,
     heartbeat: &ControlHeartbeat,
-    path: &str,
+    request: &Request<Incoming>,
 ) -> Response<String> {
     let mut check = check.lock().unwrap_or_else(PoisonError::into_inner);
     if heartbeat.problem().is_some() {
@@ -171,7 +176,7 @@ fn respond(
             }
         }
     }
-    check.response(path)
+    check.response(request.uri().path(), Access::by_address(request))
 }
 
 #[cfg(test)]
@@ -181,14 +186,15 @@ mod tests {
     use super::*;
 
     fn status(check: &HealthCheckState) -> u16 {
-        check.response("/healthz").status().as_u16()
+        check.response("/healthz", Access::Full).status().as_u16()
     }
 
     #[test]
     fn livez_ignores_that_the_node_is_being_removed() {
         for (healthy, expected) in [(true, 200), (false, 503)] {
             let leaving = true;
-            let response = HealthCheckState::Node { healthy, leaving }.response("/livez");
+            let response =
+                HealthCheckState::Node { healthy, leaving }.response("/livez", Access::Full);
             assert_eq!(response.status().as_u16(), expected);
             assert!(response.body().contains(r#""nodeEligible":false"#));
         }
@@ -199,7 +205,7 @@ mod tests {
         for (local, weight) in [(0, "0"), (3, "3")] {
             let (healthy, service) = (true, ObjectName::default());
             let check = HealthCheck { service, local };
-            let response = HealthCheckState::Service { healthy, check }.response("/");
+            let response = HealthCheckState::Service { healthy, check }.response("/", Access::Full);
             let headers = response.headers();
             assert_eq!(headers["X-Load-Balancing-Endpoint-Weight"], weight);
         }

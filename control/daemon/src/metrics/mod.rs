@@ -11,7 +11,9 @@ use hyper::header::ACCEPT;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
+use viaduct_config::MetricsConfig;
 use viaduct_kubernetes::EventReason;
+use viaduct_process::access::{Access, token_problem};
 use viaduct_process::escape;
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_reconciler::{DropCounters, drop_counters};
@@ -39,6 +41,7 @@ pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
         return pending().await;
     };
     let service = Arc::new(MetricsService {
+        config: config.clone(),
         handlers: handlers.clone(),
         scraped: TtlCache::default(),
         counters: Mutex::default(),
@@ -47,7 +50,7 @@ pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
     });
     let mut servers = BTreeMap::new();
     loop {
-        let mut problems = Vec::new();
+        let mut problems = Vec::from_iter(token_problem(config));
         for address in &config.listen {
             if servers.contains_key(address) {
                 continue;
@@ -66,6 +69,7 @@ pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
 
 /// Handles HTTP requests for metrics and health, with cached results.
 struct MetricsService {
+    config: MetricsConfig,
     handlers: ControlHandler,
     scraped: TtlCache<Arc<Metrics>>,
     counters: Mutex<MonotonicCounters>,
@@ -80,6 +84,7 @@ impl MetricsService {
             let text = "method not allowed: use GET\n".to_owned();
             return text_response(StatusCode::METHOD_NOT_ALLOWED, PLAIN, text);
         }
+        let access = Access::by_address_or_token(&request, &self.config);
         match request.uri().path() {
             "/metrics" => {
                 let accept = request.headers().get(ACCEPT);
@@ -89,7 +94,11 @@ impl MetricsService {
                 let own = Arc::clone(&self);
                 let scrape = async move {
                     let scrape = async |_| own.scrape().await;
-                    own.scraped.get(REFRESH_INTERVAL, scrape).await
+                    let metrics = own.scraped.get(REFRESH_INTERVAL, scrape).await;
+                    match access {
+                        Access::Full => metrics,
+                        Access::Anonymous => Arc::new(metrics.anonymous()),
+                    }
                 };
                 match tokio::spawn(scrape).await {
                     Ok(metrics) => text_response(
@@ -111,7 +120,12 @@ impl MetricsService {
                 let troubles = self
                     .not_ready
                     .get(REFRESH_INTERVAL, async |_| self.not_ready_reasons().await);
-                health_response(&troubles.await)
+                let mut troubles = troubles.await;
+                // A reason can name a pod, a Service or a policy.
+                if access == Access::Anonymous && !troubles.is_empty() {
+                    troubles = vec!["not ready: `viaduct status` shows the reason".to_owned()];
+                }
+                health_response(&troubles)
             }
             _ => {
                 let text = "not found: use /metrics, /healthz or /readyz\n".to_owned();

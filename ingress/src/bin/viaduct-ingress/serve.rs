@@ -11,7 +11,6 @@ use std::sync::Arc;
 use anyhow::Context;
 use http::StatusCode;
 use prometheus_client::encoding::prometheus_text;
-use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use viaduct_api::change::ErrorReply;
 use viaduct_api::ingress::{
@@ -22,6 +21,7 @@ use viaduct_config::{Config, IngressConfig, KubernetesConfig};
 use viaduct_ingress::{IngressProxy, ProxyOptions, statuses};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WebScope};
 use viaduct_model::{INGRESS_SERVICE, ObjectName};
+use viaduct_process::access::{Access, token_problem};
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_process::rlimits;
 use viaduct_process::signals::ShutdownSignals;
@@ -232,20 +232,24 @@ fn handle_request(
 
 /// Starts the proxy's metrics servers. They listen on the same IP addresses as the agent's metrics
 /// servers, but on the proxy's own port. A failure is logged and does not stop the proxy.
-fn metrics(config: &Config, ingress: &IngressProxy) -> Vec<HttpServer> {
-    let mut registry = Registry::default();
-    ingress.register(&mut registry);
-    let registry = Arc::new(registry);
-    let addresses = config.metrics.iter().flat_map(|it| &it.listen);
+fn metrics(config: &Config, ingress: &Arc<IngressProxy>) -> Vec<HttpServer> {
+    let Some(config) = &config.metrics else {
+        return Vec::new();
+    };
+    if let Some(problem) = token_problem(config) {
+        tracing::warn!("{problem}");
+    }
+    let addresses = config.listen.iter();
     // The agent may listen on several ports of one address.
     let addresses: BTreeSet<_> = addresses
         .map(|it| SocketAddr::new(it.ip(), METRICS_PORT))
         .collect();
     let servers = addresses.into_iter().filter_map(|at| {
-        let registry = Arc::clone(&registry);
+        let (config, ingress) = (config.clone(), Arc::clone(ingress));
         let started = HttpServer::start(at, move |request| {
             let answered = match request.uri().path() {
                 "/metrics" => {
+                    let registry = ingress.metrics(Access::by_address_or_token(&request, &config));
                     let mut all = String::new();
                     // Writing into a String does not fail.
                     let _ = prometheus_text::encode(&mut all, &registry);

@@ -1,0 +1,95 @@
+//! Decides which HTTP clients may learn the names of pods, namespaces, Services and policies.
+//!
+//! Every pod and every host on the underlay can reach the metrics and health ports. A client gets
+//! names only if it connects over loopback, or sends the operator's bearer token (RFC 6750). Any
+//! other client is anonymous, and is still served: a wrong token must not silence the alerts.
+
+use std::path::Path;
+use std::{fs, io};
+
+use hyper::Request;
+use hyper::header::{AUTHORIZATION, FORWARDED};
+use ring::hmac;
+use viaduct_config::MetricsConfig;
+
+use crate::http::ClientAddress;
+
+/// The token file without `metrics.token_file`. The DaemonSets mount a Secret there.
+const DEFAULT_TOKEN_FILE: &str = "/etc/viaduct-metrics/token";
+/// The length below which a token could be guessed.
+const MIN_TOKEN_LENGTH: usize = 16;
+
+/// What a client may read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Everything.
+    Full,
+    /// Nothing that names a tenant's object.
+    Anonymous,
+}
+
+impl Access {
+    /// Grants full access to a process of this host, unless it is a proxy for another client.
+    pub fn by_address<B>(request: &Request<B>) -> Self {
+        let client = request.extensions().get::<ClientAddress>();
+        let is_local = client.is_some_and(|it| it.0.to_canonical().is_loopback());
+        let headers = request.headers();
+        let is_proxied = headers.contains_key(FORWARDED) || headers.contains_key("x-forwarded-for");
+        if is_local && !is_proxied {
+            Self::Full
+        } else {
+            Self::Anonymous
+        }
+    }
+
+    /// Also grants full access to a client with the token. The file is read for each request, so a
+    /// new token needs no restart.
+    pub fn by_address_or_token<B>(request: &Request<B>, config: &MetricsConfig) -> Self {
+        let is_valid = |given: &str| {
+            let token = read_token(config).ok().flatten();
+            token.is_some_and(|it| equal_in_constant_time(&it, given))
+        };
+        if bearer_token(request).is_some_and(is_valid) {
+            Self::Full
+        } else {
+            Self::by_address(request)
+        }
+    }
+}
+
+/// Returns the reason why no token is accepted, if the operator has provided one.
+pub fn token_problem(config: &MetricsConfig) -> Option<String> {
+    read_token(config).err()
+}
+
+fn read_token(config: &MetricsConfig) -> Result<Option<String>, String> {
+    let configured = config.token_file.as_deref();
+    let path = configured.unwrap_or(Path::new(DEFAULT_TOKEN_FILE));
+    let why = match fs::read_to_string(path) {
+        Ok(text) if text.trim().len() >= MIN_TOKEN_LENGTH => {
+            return Ok(Some(text.trim().to_owned()));
+        }
+        Ok(_) => format!("it has fewer than {MIN_TOKEN_LENGTH} characters"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && configured.is_none() => {
+            return Ok(None);
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(format!(
+        "cannot use the metrics token in {}, so only local scrapers get names: {why}",
+        path.display()
+    ))
+}
+
+fn bearer_token<B>(request: &Request<B>) -> Option<&str> {
+    let value = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = value.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+/// Compares two secrets through their HMACs, for which ring has a constant-time comparison.
+fn equal_in_constant_time(secret: &str, given: &str) -> bool {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &[]);
+    let tag = hmac::sign(&key, secret.as_bytes());
+    hmac::verify(&key, given.as_bytes(), tag.as_ref()).is_ok()
+}
