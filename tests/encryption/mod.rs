@@ -4,6 +4,7 @@ mod confinement;
 mod fairness;
 mod host_clients;
 mod kernel;
+mod key_sources;
 mod operations;
 mod plaintext;
 mod rig;

@@ -1,6 +1,8 @@
 //! Checks that a misconfigured node is not ready, and that the other nodes stay ready.
 
+use std::fs;
 use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -26,6 +28,30 @@ fn start(bed: &Testbed, node: &Node, name: u8, gossip: &str) -> TestAgent {
         ..AgentSetup::default()
     };
     bed.agent_with(node, &[], &[], &setup)
+}
+
+/// Starts an agent on `node` with the configuration of `original`, in directories of its own. `state`
+/// names its gossip state directory.
+fn start_twin(bed: &Testbed, node: &Node, original: &TestAgent, state: &str) -> TestAgent {
+    let root = bed.directory.path();
+    // The agent only provides a `TestAgent` for the node.
+    let mut twin = bed.agent_with(node, &[], &[], &AgentSetup::default());
+    twin.stop();
+    twin.cleanup();
+    twin.name.clone_from(&original.name);
+    twin.directory = root.join("twin");
+    fs::create_dir(&twin.directory).expect("a directory");
+    let quoted = |path: &Path| format!("\"{}\"", path.display());
+    let text = (fs::read_to_string(&original.file).expect("a configuration"))
+        .replace(&quoted(root), &quoted(&twin.directory))
+        .replace(&quoted(&bed.state()), &quoted(&root.join(state)))
+        .replace(
+            &format!("/{}\"\n[[networks]]", bed.id),
+            &format!("/{}/twin\"\n[[networks]]", bed.id),
+        );
+    fs::write(&twin.file, text).expect("written");
+    twin.start();
+    twin
 }
 
 fn write_nodes(bed: &Testbed, numbers: &[u8]) {
@@ -139,4 +165,43 @@ fn a_node_whose_clock_is_behind_announces_its_changes() {
     wait_for("the node to be a live member", || {
         first.peer_state(&name) == "answers" && second.status().ready
     });
+}
+
+/// Every node has the CA key, so only the Node object tells the real node from the impostor.
+#[test]
+fn a_machine_with_another_nodes_name_gets_none_of_its_routes() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    write_nodes(&bed, &[1, 2]);
+    let ca = TestCa::new(&bed, "ca");
+    let mut observer = start(&bed, &nodes[0], 1, &ca.self_signing_table(&bed));
+    let mut owner = start(&bed, &nodes[1], 2, &ca.self_signing_table(&bed));
+    let_a_second_pass();
+    let impostor = start_twin(&bed, &nodes[2], &owner, "other-state");
+    await_problem(
+        &impostor,
+        "its Node object does not list the address",
+        false,
+    );
+    let check = |observer: &TestAgent, owner: &TestAgent| {
+        wait_for("the real node to be a member", || {
+            observer.peer_state(&owner.name) == "answers" && owner.status().ready
+        });
+        wait_for("the impostor to be rejected", || {
+            (observer.peers().rejected_records).contains_key("other-address")
+        });
+        observer.await_routes(&[2]);
+        let routes = observer.routes().routes;
+        assert!(routes.iter().all(|it| it.vtep == "192.0.2.2"), "{routes:?}");
+    };
+    check(&observer, &owner);
+    // After these restarts, the impostor is there first.
+    owner.stop();
+    observer.stop();
+    observer.start();
+    wait_for("the impostor to return", || {
+        !observer.peers().rejected_records.is_empty()
+    });
+    owner.start();
+    check(&observer, &owner);
 }

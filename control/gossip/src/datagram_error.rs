@@ -65,7 +65,7 @@ mod tests {
             DatagramError::OwnSession,
             DatagramError::Malformed,
         ];
-        let records: [StoreError; 13] = [
+        let records: [StoreError; 14] = [
             RecordError::TooLong.into(),
             RecordError::Malformed.into(),
             RecordError::BadName.into(),
@@ -77,6 +77,7 @@ mod tests {
             TrustError::BadCertificate.into(),
             TrustError::OldCertificate.into(),
             TrustError::NotTheFirst.into(),
+            TrustError::OtherAddress.into(),
             StoreError::Lives,
             StoreError::Implausible,
         ];

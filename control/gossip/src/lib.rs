@@ -68,5 +68,5 @@ pub use transport::{
     Gossip, GossipError, GossipHandle, GossipOptions, GossipStatus, OneWayStatus, PeerStatus,
     RejectedRecordStatus,
 };
-pub use trust::{TrustError, TrustPolicy};
+pub use trust::{GossipAddresses, TrustError, TrustPolicy};
 pub use wire::{AbsenceVote, GossipMessage, Member};

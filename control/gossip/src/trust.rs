@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::PublicKey;
@@ -20,7 +21,10 @@ pub enum TrustPolicy {
     Authority(PublicKey),
 }
 
-/// The reason why a record's signing key is not trusted.
+/// The addresses at which nodes may gossip, by node name. An unlisted node may use any address.
+pub type GossipAddresses = BTreeMap<String, Vec<IpNet>>;
+
+/// The reason why a record's signer is not trusted.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
@@ -44,6 +48,9 @@ pub enum TrustError {
     /// to that first key until the node is removed by `forget`.
     #[error("it is not signed by the node's known key")]
     NotTheFirst,
+    /// The node's Node object does not list the record's gossip address.
+    #[error("its Node object does not list the address that it gossips from")]
+    OtherAddress,
 }
 
 impl TrustError {
@@ -56,6 +63,7 @@ impl TrustError {
             Self::BadCertificate => "bad-certificate",
             Self::OldCertificate => "old-certificate",
             Self::NotTheFirst => "key-changed",
+            Self::OtherAddress => "other-address",
         }
     }
 }

@@ -237,6 +237,7 @@ fn sources(data: &[u8]) -> Sources {
         addresses: draw.address_list().unwrap_or_default(),
         nodes,
         certified: draw.below(2) == 0,
+        is_ca_shared: false,
     };
     while !draw.0.as_slice().is_empty() && announced.len() < MAX_NODES {
         let mut node = draw.announced();

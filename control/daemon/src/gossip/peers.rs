@@ -16,6 +16,7 @@ use viaduct_reconciler::UnderlayAddresses;
 use super::trust::{load_certificate, trust_policy};
 use super::wireguard_key;
 use crate::advertisement::Advertisement;
+use crate::state::merge::allowed_gossip_addresses;
 
 /// The maximum number of Kubernetes Node objects whose addresses are used as gossip seed peers.
 const MAX_SEED_PEERS: usize = 16;
@@ -50,8 +51,9 @@ pub(crate) fn start(
         trust: trust_policy(gossip)?,
         announcement,
         pods,
-    });
-    Ok(Some(started?))
+    })?;
+    (started.handle()).set_allowed_addresses(&allowed_gossip_addresses(config, cluster));
+    Ok(Some(started))
 }
 
 /// Returns the timings with which gossip detects failed nodes. The defaults are shorter when L2

@@ -329,6 +329,7 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
             // A node with both sets of annotations may be running flannel or Viaduct. It accepts
             // the packets of either.
             by_family: node.flannel && (local_is_flannel || vtep.port.is_none()),
+            has_key: vtep.wireguard_key.is_some(),
             macs: VtepMacs {
                 v4: MacAddr(vtep.mac),
                 v6: MacAddr(vtep.mac6),

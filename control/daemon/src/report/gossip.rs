@@ -354,6 +354,9 @@ fn own_record_fix(why: StoreError) -> Option<String> {
             "run `viaduct identity` on this node, enter the name and key in [[gossip.nodes]] on the others, and restart them"
                 .to_owned()
         }
+        TrustError::OtherAddress => {
+            "correct `name` in [node], or add this node's address to its Node object".to_owned()
+        }
         TrustError::NotTheFirst => return None,
     })
 }

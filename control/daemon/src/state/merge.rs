@@ -1,16 +1,17 @@
 //! Merges the pods and routes from the configuration, commands, gossip and Node objects.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use viaduct_config::{Config, Endpoint, GossipConfig, GossipTrust, RouteConfig};
-use viaduct_gossip::GossipNodes;
+use viaduct_gossip::{GossipAddresses, GossipNodes};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Objects, Pod, Problem};
 use viaduct_reconciler::UnderlayAddresses;
 use viaduct_reconciler::sources::{
     AnnouncementRules, DelegatedPrefix, MergedState, NodeAnnouncement, NodeGrant, RejectedEntry,
-    Source, Sources, StaticEntries, StaticRoute, merge,
+    Source, Sources, StaticEntries, StaticRoute, gossip_addresses, merge,
 };
 
 use super::desired::DesiredState;
@@ -28,6 +29,8 @@ const VTEP_GRACE: Duration = Duration::from_secs(30);
 pub(crate) struct MergeResult {
     pub(crate) wanted: MergedState,
     pub(crate) refused: Vec<RejectedEntry>,
+    /// The addresses at which the nodes that have a Node object may gossip.
+    pub(crate) gossip_addresses: Arc<GossipAddresses>,
     /// The problems of the local pods whose datapath annotation is ignored.
     pub(crate) pod_problems: Vec<Problem>,
     /// The refused requests for memif.
@@ -51,6 +54,7 @@ impl MergeResult {
         let cluster = cluster.map(|it| &*it.cluster);
         let sources = sources(desired, own, nodes, cluster);
         let (mut wanted, mut refused) = merge(&sources);
+        let gossip_addresses = allowed_gossip_addresses(desired.config(), cluster);
         if !desired.inherited().is_empty() {
             wanted = with_inherited(sources, &wanted, desired);
         }
@@ -60,6 +64,7 @@ impl MergeResult {
         Self {
             wanted,
             refused,
+            gossip_addresses,
             pod_problems: Vec::new(),
             memif_problems: Vec::new(),
         }
@@ -233,6 +238,18 @@ pub(super) fn sources(
     }
 }
 
+/// Returns the addresses at which the nodes that have a Node object may gossip.
+pub(crate) fn allowed_gossip_addresses(
+    config: &Config,
+    cluster: Option<&Cluster>,
+) -> Arc<GossipAddresses> {
+    let (Some(gossip), Some(cluster)) = (&config.gossip, cluster) else {
+        return Arc::default();
+    };
+    let nodes = cluster::nodes(cluster, &config.node.name);
+    Arc::new(gossip_addresses(&nodes, &rules(gossip)))
+}
+
 fn entries(config: &Config, pods: &[Endpoint], routes: &[RouteConfig]) -> StaticEntries {
     let routes = routes.iter().map(|route| StaticRoute {
         node: route.node.clone(),
@@ -257,6 +274,7 @@ fn rules(gossip: &GossipConfig) -> AnnouncementRules {
         prefixes: gossip.allowed_prefixes.clone(),
         addresses: gossip.allowed_addresses.clone(),
         nodes: nodes.collect(),
+        is_ca_shared: matches!(gossip.trust, GossipTrust::SharedAuthority { .. }),
         certified: matches!(
             gossip.trust,
             GossipTrust::Authority { .. } | GossipTrust::SharedAuthority { .. }

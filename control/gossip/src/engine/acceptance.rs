@@ -98,8 +98,10 @@ impl Engine {
         let is_established = |&(peer, why): &(SocketAddr, StoreError)| {
             (self.rejecter_joined_at(peer, why)).is_some_and(|at| at <= threshold)
         };
+        let is_outvoted = peers.len() > holders && peers.iter().any(is_established);
+        let is_misplaced = !peers.is_empty() && !self.may_gossip_at(&me.name, me.address);
         OwnRejections {
-            is_excluded: peers.len() > holders && peers.iter().any(is_established),
+            is_excluded: is_outvoted || is_misplaced,
             peers,
         }
     }

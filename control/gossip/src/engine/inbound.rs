@@ -2,6 +2,7 @@
 //! a node's signed advertisement of its prefixes or pods.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::liveness::FORGET_GRACE;
@@ -11,7 +12,7 @@ use super::{Engine, EngineTimer, GossipEvent, OneWayPeer};
 use crate::certificate::public_key;
 use crate::record::{MAX_SECONDS, NodeRecord, RecordContent, SignedRecord};
 use crate::store::{OfferOutcome, StoreError};
-use crate::trust::TrustError;
+use crate::trust::{GossipAddresses, TrustError};
 use crate::wire::GossipMessage;
 
 /// The maximum number of deferred `forget` tombstones. Such a tombstone removes a node from the
@@ -44,6 +45,9 @@ impl Engine {
             }
             Err(why) => return self.reject_record(from, signed, why, now),
         };
+        if self.is_impostor(new.record(), signed) {
+            return self.reject_record(from, signed, TrustError::OtherAddress.into(), now);
+        }
         let (record, me) = (new.record(), self.membership.me());
         let uses_own_name = record.name == me.name && record.instance != me.instance;
         let is_head = record.part == 0;
@@ -70,6 +74,33 @@ impl Engine {
             }
         }
         self.add_members(member, now);
+    }
+
+    /// Restricts the addresses at which nodes may gossip. Stored records are kept.
+    pub fn set_allowed_addresses(&mut self, allowed: Arc<GossipAddresses>) {
+        if self.allowed_addresses != allowed {
+            self.allowed_addresses = allowed;
+            // A record may have arrived before the Node object's new address.
+            self.pull();
+        }
+    }
+
+    pub(super) fn may_gossip_at(&self, name: &str, address: SocketAddr) -> bool {
+        let allowed = self.allowed_addresses.get(name);
+        allowed.is_none_or(|list| list.iter().any(|it| it.contains(&address.ip())))
+    }
+
+    /// Returns whether `record` comes from another machine than the one that has its name. If every
+    /// node has the CA key, a certificate does not show that.
+    fn is_impostor(&self, record: &NodeRecord, signed: &SignedRecord) -> bool {
+        match record.content {
+            RecordContent::Here { gossip, .. } => !self.may_gossip_at(&record.name, gossip),
+            RecordContent::Gone if self.allowed_addresses.contains_key(&record.name) => {
+                let stored = self.store.head(&record.name);
+                stored.is_some_and(|it| it.signed.key != signed.key)
+            }
+            _ => false,
+        }
     }
 
     /// Postpones handling a `forget` tombstone, which would remove a node from the cluster, until

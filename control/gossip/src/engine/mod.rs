@@ -32,6 +32,7 @@ mod timers;
 use std::collections::{BTreeSet, HashMap};
 use std::mem;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -64,6 +65,7 @@ use crate::claims::{ClaimHistory, ObservationTime};
 use crate::datagram_error::DatagramError;
 use crate::record::SignedRecord;
 use crate::store::{RecordStore, TableKind};
+use crate::trust::GossipAddresses;
 use crate::wire::{GossipMessage, Member};
 
 /// How long this node remembers that a peer was absent (unreachable for a long time, or removed
@@ -92,6 +94,7 @@ pub struct Engine {
     timers: TimerQueue,
     certificate: Option<Certificate>,
     store: RecordStore,
+    allowed_addresses: Arc<GossipAddresses>,
     rng: StdRng,
     liveness: Liveness,
     transfers: RecordTransfers,
@@ -152,6 +155,7 @@ impl Engine {
             seeds: Seeds::default(),
             timers,
             store,
+            allowed_addresses: Arc::default(),
             certificate: options.certificate,
             cluster: options.cluster,
             key,

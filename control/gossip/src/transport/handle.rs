@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -16,6 +17,7 @@ use crate::node::GossipNodes;
 use crate::pods::{PodGroup, PodsByNode};
 use crate::record::RecordError;
 use crate::store::StoreError;
+use crate::trust::GossipAddresses;
 use crate::wire::Member;
 
 /// A snapshot of the gossip task's state, for status reports.
@@ -108,6 +110,7 @@ pub struct GossipHandle {
     pub(super) requests: mpsc::Sender<GossipCommand>,
     pub(super) nodes: watch::Receiver<GossipNodes>,
     pub(super) pods: watch::Receiver<PodsByNode>,
+    pub(super) allowed_addresses: watch::Sender<Arc<GossipAddresses>>,
 }
 
 impl GossipHandle {
@@ -122,6 +125,13 @@ impl GossipHandle {
     /// not check that a node owns the pod IPs that it advertises.
     pub fn pods(&self) -> watch::Receiver<PodsByNode> {
         self.pods.clone()
+    }
+
+    /// Restricts the addresses at which nodes may gossip.
+    pub fn set_allowed_addresses(&self, allowed: &Arc<GossipAddresses>) {
+        if !Arc::ptr_eq(&self.allowed_addresses.borrow(), allowed) {
+            self.allowed_addresses.send_replace(Arc::clone(allowed));
+        }
     }
 
     /// Returns the current status, or `None` if the gossip task has stopped.

@@ -195,6 +195,7 @@ impl Gossip {
                 requests: send_request,
                 nodes: watched,
                 pods: watched_pods,
+                allowed_addresses: watch::Sender::default(),
             },
             nodes,
             pods,
@@ -221,6 +222,8 @@ impl Gossip {
     /// Runs the event loop until the future is dropped.
     pub async fn run(mut self) -> Infallible {
         let mut buffer = [0; MAX_DATAGRAM + 1];
+        let mut allowed = self.handle.allowed_addresses.subscribe();
+        (self.engine).set_allowed_addresses(Arc::clone(&allowed.borrow_and_update()));
         self.engine.set_seeds(self.peers.addresses());
         self.flush();
         loop {
@@ -239,6 +242,9 @@ impl Gossip {
                         self.resolve_at = self.resolve_at.min(Instant::now() + RESOLVE_ALONE);
                     }
                     self.engine.set_seeds(self.peers.addresses());
+                }
+                Ok(()) = allowed.changed() => {
+                    self.engine.set_allowed_addresses(Arc::clone(&allowed.borrow_and_update()));
                 }
                 Some(request) = self.requests.recv() => self.handle_command(request),
             }

@@ -2,8 +2,8 @@
 //! configuration file and gossip.
 //!
 //! Nodes are converted to the form that gossip uses, so the same rules apply. A Node's podCIDRs and
-//! addresses become its allowlist. Its VTEP becomes an announcement if the node does not gossip.
-//! Kubernetes is authoritative only for the default network.
+//! addresses become its allowlist. Its VTEP annotation becomes its announcement, to which gossip
+//! can only add. Kubernetes is authoritative only for the default network.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use viaduct_encap::VtepMacs;
 use viaduct_gossip::{
-    ClaimAges, NetworkPart, NodeRecord, PrefixClaim, RecordContent, RecordVersion,
+    ClaimAges, GossipAddresses, NetworkPart, NodeRecord, PrefixClaim, RecordContent, RecordVersion,
 };
 use viaduct_ir::NodeIps;
 
@@ -42,6 +42,40 @@ impl ClusterNode {
         let announced = self.vtep.as_ref().map_or(&[][..], |it| &it.addresses);
         NodeIps::of_object(announced, &self.addresses, &self.external_addresses)
     }
+
+    /// Returns the addresses at which the node may gossip, or `None` if the Node has no address.
+    fn gossip_addresses(&self, rules: &AnnouncementRules) -> Option<Vec<IpNet>> {
+        let mut all: Vec<_> = self.ips().all().map(IpNet::from).collect();
+        if all.is_empty() {
+            return None;
+        }
+        let grant = rules.nodes.get(&self.name);
+        all.extend(grant.iter().flat_map(|it| it.addresses.iter().flatten()));
+        // The shared list does not tell one node from another.
+        if self.vtep.is_none() {
+            all.extend(&rules.addresses);
+        }
+        Some(all)
+    }
+
+    /// Returns a rejection if the record `known` comes from an address that is not this node's.
+    fn check_gossip(
+        &self,
+        known: &NodeAnnouncement,
+        rules: &AnnouncementRules,
+    ) -> Option<RejectedEntry> {
+        let (address, _) = known.addresses()?;
+        let allowed = self.gossip_addresses(rules)?;
+        let is_allowed = allowed.iter().any(|it| it.contains(&address));
+        (!is_allowed).then(|| RejectedEntry {
+            node: self.name.clone(),
+            what: format!("the gossip from {address}"),
+            why: "the Node object does not list that address".to_owned(),
+            source: Source::Gossip,
+            mend: Some("correct that machine's node name, or the Node's addresses".to_owned()),
+            notice: !known.reachable,
+        })
+    }
 }
 
 /// The VTEP of a Kubernetes node.
@@ -59,6 +93,15 @@ pub struct ClusterVtep {
     pub macs: VtepMacs,
     /// Whether IPv4 pods are reached over the IPv4 underlay and IPv6 pods over IPv6, as in flannel.
     pub by_family: bool,
+    /// Whether the annotation has a WireGuard key.
+    pub has_key: bool,
+}
+
+/// Returns the addresses at which `nodes` may gossip.
+#[must_use]
+pub fn gossip_addresses(nodes: &[ClusterNode], rules: &AnnouncementRules) -> GossipAddresses {
+    let entry = |it: &ClusterNode| Some((it.name.clone(), it.gossip_addresses(rules)?));
+    nodes.iter().filter_map(entry).collect()
 }
 
 impl Sources {
@@ -72,10 +115,27 @@ impl Sources {
             .map(|node| (node.name().to_owned(), node))
             .collect();
         for node in nodes {
-            let known = gossiped.get(&node.name);
             let me = node.name == self.node;
+            let known = gossiped.get(&node.name).filter(|_| !me);
+            if let Some(rejected) = known.and_then(|it| node.check_gossip(it, &self.rules)) {
+                refused.push(rejected);
+                gossiped.remove(&node.name);
+            }
+            let known = gossiped.get(&node.name);
             let gossips = known.filter(|known| known.addresses().is_some());
             let announced = match (gossips.filter(|known| me || known.reachable), &node.vtep) {
+                (Some(known), Some(end)) if !me => {
+                    let of_object = self.synthesize_announcement(node, end, Some(known));
+                    NodeAnnouncement {
+                        // A route's source also provides its WireGuard key.
+                        source: if end.has_key {
+                            Source::Kubernetes
+                        } else {
+                            Source::Gossip
+                        },
+                        ..add_gossip(&of_object, known)
+                    }
+                }
                 (Some(known), _) => known.clone(),
                 (None, _) if me => continue,
                 // An unreachable node's gossip record may be older than its Node object.
@@ -89,14 +149,32 @@ impl Sources {
                     }
                 },
             };
-            let announced = NodeAnnouncement {
+            let mut announced = NodeAnnouncement {
                 ages: Arc::new(claim_ages(&announced, node.since)),
                 ..announced
             };
+            if self.rules.is_ca_shared && !me {
+                self.drop_delegations(&mut announced);
+            }
             gossiped.insert(node.name.clone(), announced);
         }
         all.announced = gossiped.into_values().collect();
         (all, refused)
+    }
+
+    /// Removes a node's delegations in the default network. Any node that has the CA key could have
+    /// signed them.
+    fn drop_delegations(&self, node: &mut NodeAnnouncement) {
+        let vni = self.networks.first().map(|it| it.vni.get());
+        let delegates = |it: &NetworkPart| Some(it.vni) == vni && !it.delegated.is_empty();
+        if node.record.networks().iter().any(delegates)
+            && let RecordContent::Here { networks, .. } =
+                &mut Arc::make_mut(&mut node.record).content
+        {
+            for network in networks.iter_mut().filter(|it| delegates(it)) {
+                network.delegated.clear();
+            }
+        }
     }
 
     /// Builds the announcement that a Kubernetes node would make if it gossiped.
@@ -152,6 +230,40 @@ impl Sources {
             last_source_ip: known.and_then(|known| known.last_source_ip),
             ages: Arc::default(),
         }
+    }
+}
+
+/// Adds a node's `gossip` to the announcement `of_object`, which comes from its Node object. The
+/// VTEP, the MACs and the podCIDRs stay. The allowlists decide about the added entries.
+fn add_gossip(of_object: &NodeAnnouncement, gossip: &NodeAnnouncement) -> NodeAnnouncement {
+    let mut record = NodeRecord::clone(&gossip.record);
+    record.content = of_object.record.content.clone();
+    if let RecordContent::Here {
+        vteps, networks, ..
+    } = &mut record.content
+    {
+        for address in gossip.addresses().into_iter().flat_map(|(_, all)| all) {
+            if !vteps.contains(address) {
+                vteps.push(*address);
+            }
+        }
+        for added in gossip.record.networks() {
+            let Some(network) = networks.first_mut().filter(|it| it.vni == added.vni) else {
+                networks.push(added.clone());
+                continue;
+            };
+            let is_new = |claim: &&PrefixClaim| {
+                (network.prefixes.iter()).all(|it| !it.prefix.contains(&claim.prefix))
+            };
+            let claims: Vec<_> = added.prefixes.iter().filter(is_new).cloned().collect();
+            network.prefixes.extend(claims);
+            network.moved.extend(&added.moved);
+            network.delegated.extend_from_slice(&added.delegated);
+        }
+    }
+    NodeAnnouncement {
+        record: Arc::new(record),
+        ..gossip.clone()
     }
 }
 

@@ -35,7 +35,7 @@ use self::static_entries::StaticReservations;
 use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses};
 
 pub use self::node_addresses::MAX_ADDED_ADDRESSES;
-pub use cluster::{ClusterNode, ClusterVtep};
+pub use cluster::{ClusterNode, ClusterVtep, gossip_addresses};
 
 /// The source of a pod, route or announcement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -190,6 +190,8 @@ pub struct AnnouncementRules {
     pub nodes: BTreeMap<String, NodeGrant>,
     /// Whether a CA is configured, so that the allowlists in certificates apply.
     pub certified: bool,
+    /// Whether every node has the CA key, and can therefore sign in any node's name.
+    pub is_ca_shared: bool,
 }
 
 /// The prefixes and addresses that are reserved for one node to announce.

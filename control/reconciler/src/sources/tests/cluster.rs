@@ -23,6 +23,7 @@ fn cluster_node(name: &str, prefixes: &[&str], vtep: Option<u8>) -> ClusterNode 
             port: None,
             macs: VtepMacs::both(MacAddr([2, 0, 0, 0, 0, last])),
             by_family: false,
+            has_key: false,
         }),
     }
 }
@@ -82,16 +83,52 @@ fn nodes_without_gossip_get_routes() {
         refused.why.contains("the node's VTEP is unknown"),
         "{refused:?}"
     );
-    // Gossip wins while the node is reachable. Otherwise its Node object wins.
-    for (answers, expected) in [(true, "192.0.2.7 Gossip"), (false, "192.0.2.1 Kubernetes")] {
-        let mut a = node("a", &["192.0.2.7"], &["10.244.1.0/24", "fd00:1::/64"]);
-        a.reachable = answers;
-        let all = merged_of(&in_cluster(vec![nodes[0].clone()], vec![a]));
-        assert_eq!(
-            origins(&all),
-            [format!("a fd00:1::/64 10.244.1.0/24 {expected}")]
-        );
-        assert_eq!(all.1, []);
+}
+
+#[test]
+fn gossip_cannot_move_a_node_that_has_a_node_object() {
+    let annotated = cluster_node("a", &["10.244.1.0/24"], Some(1));
+    for is_reachable in [true, false] {
+        let mut elsewhere = node("a", &["192.0.2.7"], &["10.244.1.0/24"]);
+        elsewhere.reachable = is_reachable;
+        let mut sources = in_cluster(vec![annotated.clone()], vec![elsewhere]);
+        sources.rules.addresses = nets(&["192.0.2.0/24"]);
+        let all = merged_of(&sources);
+        assert_eq!(origins(&all), ["a 10.244.1.0/24 192.0.2.1 Kubernetes"]);
+        assert!(matches!(&all.1[..], [it] if it.what == "the gossip from 192.0.2.7"));
+    }
+    // A record with the right gossip address changes neither the VTEP, the MAC nor the podCIDR.
+    let mut forged = node("a", &["192.0.2.7", "192.0.2.1"], &[]);
+    if let RecordContent::Here { gossip, .. } = &mut Arc::make_mut(&mut forged.record).content {
+        gossip.set_ip(ip("192.0.2.1"));
+    }
+    let mut sources = in_cluster(vec![annotated], vec![forged]);
+    sources.rules.addresses = nets(&["192.0.2.0/24"]);
+    let all = merged_of(&sources);
+    assert_eq!(origins(&all), ["a 10.244.1.0/24 192.0.2.1 Gossip"]);
+    let route = all.0.routes.last().expect("a route");
+    assert_eq!(route.vtep_mac, MacAddr([2, 0, 0, 0, 0, 1]));
+    assert_eq!(route.addresses, [ip("192.0.2.7")], "the operator allows it");
+}
+
+#[test]
+fn a_shared_ca_key_cannot_delegate_a_pod_cidr() {
+    let mut owner = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
+    let mut taker = node("c", &["192.0.2.3"], &["10.244.3.0/24"]);
+    let prefix = net("10.244.1.7/32");
+    let to = "c".to_owned();
+    part(&mut owner).delegated.push(Delegation { prefix, to });
+    part(&mut taker).moved.push(prefix);
+    let nodes = vec![
+        cluster_node("a", &["10.244.1.0/24"], Some(1)),
+        cluster_node("c", &["10.244.3.0/24"], Some(3)),
+    ];
+    let mut sources = in_cluster(nodes, vec![owner, taker]);
+    for is_ca_shared in [false, true] {
+        sources.rules.is_ca_shared = is_ca_shared;
+        let routes = merged_of(&sources).0.routes;
+        let has_moved = routes.iter().any(|it| it.prefixes.contains(&prefix));
+        assert_eq!(has_moved, !is_ca_shared);
     }
 }
 

@@ -264,6 +264,7 @@ fn sources_with_rules() -> Sources {
             addresses: Vec::new(),
             nodes: [("a".to_owned(), grant)].into(),
             certified: true,
+            is_ca_shared: false,
         },
         ..sources()
     }
