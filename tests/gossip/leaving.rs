@@ -1,7 +1,7 @@
 //! Checks that a node stays out of the cluster from `viaduct leave` until `viaduct join`.
 
 use super::misconfigured_nodes::await_problem;
-use crate::common::{Testbed, wait_for};
+use crate::common::{Container, Runtime, Testbed, wait_for};
 
 const LEFT: &str = "this node has left the cluster";
 
@@ -21,6 +21,11 @@ fn only_join_undoes_leave() {
             second.start();
             await_problem(&second, LEFT, false);
         }
+        wait_for("the node to refuse containers", || {
+            !Runtime::new(&second)
+                .call("STATUS", &Container::none())
+                .success
+        });
         // This changes the node's announcement.
         let prefix = format!("10.244.2.{}/32", 8 + u8::from(restarts));
         let node = &first.name;

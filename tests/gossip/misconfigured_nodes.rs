@@ -6,13 +6,15 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
+use serde_json::json;
 use viaduct_gossip::{
     DatagramCipher, GossipMessage, KeyRing, NodeRecord, RecordContent, RecordVersion, SignedRecord,
     load_or_create_node_key, random, unix_seconds,
 };
 
 use crate::common::{
-    AgentSetup, CLUSTER, LONG_HEARTBEAT, Node, TestAgent, TestCa, Testbed, VtepAnnotation, wait_for,
+    AgentSetup, CLUSTER, Container, LONG_HEARTBEAT, Node, Runtime, TestAgent, TestCa, Testbed,
+    VtepAnnotation, wait_for,
 };
 
 /// Starts an agent that reads the manifests, and whose readiness does not depend on the CPU load.
@@ -204,4 +206,41 @@ fn a_machine_with_another_nodes_name_gets_none_of_its_routes() {
     });
     owner.start();
     check(&observer, &owner);
+}
+
+#[test]
+fn a_host_that_has_lost_its_prefix_assigns_no_addresses() {
+    const LOST: &str = "first, so other nodes route it to";
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    // The later claimant's name sorts first.
+    let mut holder = bed.gossiping_agent(&nodes[1], &[], 1);
+    let_a_second_pass();
+    let mut loser = bed.gossiping_agent(&nodes[0], &[], 2);
+    let set_prefix = |agent: &mut TestAgent, from: u8, to: u8| {
+        agent.stop();
+        agent.edit_config(&format!("10.244.{from}.0/24"), &format!("10.244.{to}.0/24"));
+        agent.start();
+    };
+    set_prefix(&mut loser, 1, 2);
+    let container = Container::new(&bed.namespace("late"));
+    for restarts in [false, true] {
+        if restarts {
+            for agent in [&mut holder, &mut loser] {
+                agent.stop();
+                agent.start();
+            }
+        }
+        await_problem(&loser, LOST, false);
+        let runtime = Runtime::new(&loser);
+        let asking = runtime.with(json!({ "runtimeConfig": { "ips": ["10.244.2.9/24"] } }));
+        for (runtime, verb) in [(&runtime, "ADD"), (&asking, "ADD"), (&runtime, "STATUS")] {
+            let (_, why) = runtime.call(verb, &container).failed();
+            assert!(why.contains(LOST), "{verb}: {why}");
+        }
+    }
+    wait_for("the holder to be ready", || holder.status().ready);
+    Runtime::new(&holder).add(&Container::new(&bed.namespace("first")));
+    set_prefix(&mut loser, 2, 1);
+    Runtime::new(&loser).add(&container);
 }

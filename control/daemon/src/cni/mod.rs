@@ -37,6 +37,7 @@ use self::container::{
     ContainerError, ContainerRoute, VethOptions, check, connect, gateway, remove,
 };
 pub(crate) use self::ipam::capacity::{capacity_error, prefix_usage};
+use self::ipam::lost::{lost_address, lost_family};
 use self::ipam::pool::IpamPool;
 use self::keyed_lock::KeyedLock;
 use self::naming::{alias, container_endpoint, derive_mac, network_index};
@@ -135,6 +136,10 @@ impl CniHandler {
             let text = "portMappings need the kernel fallback: use the default network, with [kernel_fallback] \
                  enabled";
             return Err(CniError::new(code::INVALID_CONFIGURATION, text));
+        }
+        let mut requested = request.addresses.iter();
+        if let Some(why) = requested.find_map(|it| lost_address(&state, network, *it)) {
+            return Err(CniError::new(code::TRY_AGAIN_LATER, why));
         }
         let reserved = if request.addresses.is_empty() {
             self.pool.allocate(network, &state, since_boot())?
@@ -378,7 +383,8 @@ impl CniHandler {
         let state = self.orchestrator.state();
         let config = state.desired.config();
         let network = network_index(config, name)?;
-        capacity_error(&state, network)
+        lost_family(&state, network)
+            .or_else(|| capacity_error(&state, network))
             .map_or(Ok(()), |why| Err(CniError::new(code::UNAVAILABLE, why)))
     }
 

@@ -17,12 +17,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
+use viaduct_gossip::RecordContent;
 
 use super::addresses::NetworkMember;
 use super::allowlist::NetworkAllowlists;
 use super::prefix_map::{PrefixMap, SplitBudget, intersect};
 use super::static_entries::StaticReservations;
-use super::{Merger, NodeAnnouncement, PrefixOwner, RouteOrigin, Source};
+use super::{LostPrefix, Merger, NodeAnnouncement, PrefixOwner, RouteOrigin, Source};
 use crate::options::RouteOptions;
 
 /// The maximum number of sub-prefixes that can result from splitting one node's claimed prefixes. A
@@ -91,11 +92,20 @@ impl<'a> Merger<'a> {
     fn check_own_prefixes(&mut self, allowed: &NetworkAllowlists<'_>) {
         let sources = self.sources;
         let me = &sources.node[..];
-        let announces = sources.announced.iter().any(|node| node.name() == me);
+        let own = sources.announced.iter().find(|node| node.name() == me);
+        let announces = own.is_some();
+        let has_left = own.is_some_and(|it| it.record.content == RecordContent::Gone);
         let networks = sources.networks.iter().enumerate();
         let prefixes =
             networks.flat_map(|(place, n)| n.pod_prefixes.iter().map(move |p| (place, p)));
         for (network, prefix) in prefixes {
+            if has_left {
+                self.merged.lost.push(LostPrefix {
+                    network,
+                    prefix: *prefix,
+                    why: "this node has left the cluster".to_owned(),
+                });
+            }
             let in_cluster = network == 0 && sources.cluster.is_some();
             // Other nodes learn the prefix only from this node's gossip or from Kubernetes.
             if !announces && !in_cluster {
@@ -231,14 +241,17 @@ impl<'a> Merger<'a> {
         let Some(network) = sources.networks.get(claim.part.network) else {
             return;
         };
-        let Some(node) = sources.announced.iter().find(|node| node.name() == me) else {
-            return;
+        let announced = sources.announced.iter().find(|node| node.name() == me);
+        let since = if let Some(node) = announced {
+            let networks = node.record.networks().iter();
+            let mine = networks.filter(|n| n.vni == network.vni.get());
+            let mine = mine.flat_map(|network| &network.prefixes);
+            let since = mine.filter(|c| c.prefix.contains(&own));
+            since.map(|c| node.since(network.vni.get(), c)).min()
+        } else {
+            let mut nodes = sources.cluster.iter().flatten();
+            nodes.find(|it| it.name == me).map(|it| it.since)
         };
-        let networks = node.record.networks().iter();
-        let mine = networks.filter(|n| n.vni == network.vni.get());
-        let mine = mine.flat_map(|network| &network.prefixes);
-        let since = mine.filter(|c| c.prefix.contains(&own));
-        let since = since.map(|c| node.since(network.vni.get(), c)).min();
         let Some(since) = since else { return };
         let allowed = allowed.for_network(claim.part.network);
         let mine: ClaimRank<'_> = (allowed.grant(me, own).is_none(), false, since, me);
@@ -248,6 +261,11 @@ impl<'a> Merger<'a> {
         let (_, _, _, name) = claim.rank;
         let prefix = claim.prefix;
         let why = format!("node {name} claimed {prefix} first, so other nodes route it to {name}");
+        self.merged.lost.push(LostPrefix {
+            network: claim.part.network,
+            prefix: own,
+            why: why.clone(),
+        });
         self.reject(Source::Gossip, me, &own, why);
         let fix = self.suggest_fix(PrefixOwner::Node(claim.part.node));
         let other = || format!("give this node or {name} another prefix");

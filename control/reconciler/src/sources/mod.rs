@@ -215,6 +215,19 @@ pub struct MergedState {
     pub routes: Vec<RouteOptions>,
     /// The origin of each route, in the order of `routes`.
     pub origins: Vec<RouteOrigin>,
+    /// This node's prefixes that the other nodes do not route to it.
+    pub lost: Vec<LostPrefix>,
+}
+
+/// A prefix of this node from which no pod may get an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostPrefix {
+    /// The network's index in [`Sources::networks`].
+    pub network: usize,
+    /// The prefix, as configured.
+    pub prefix: IpNet,
+    /// The reason, in one sentence.
+    pub why: String,
 }
 
 /// The source and target node of a route.

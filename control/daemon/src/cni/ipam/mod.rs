@@ -1,4 +1,5 @@
 //! IP address management (IPAM): allocates pod addresses from this node's prefixes.
 
 pub(crate) mod capacity;
-pub(crate) mod pool;
+pub(super) mod lost;
+pub(super) mod pool;

@@ -11,6 +11,7 @@ use viaduct_cni::protocol::{CniError, code};
 use super::capacity::{
     addresses_in_cool_down, addresses_in_use, allocatable_count, exhaustion_message,
 };
+use super::lost::{lost_address, lost_family};
 use crate::orchestrator::StateSnapshot;
 
 /// The pod address allocator. It tracks the addresses that are reserved for CNI ADD requests that
@@ -76,6 +77,9 @@ impl IpamPool {
         state: &StateSnapshot,
         now: u64,
     ) -> Result<IpReservation, CniError> {
+        if let Some(why) = lost_family(state, network) {
+            return Err(CniError::new(code::TRY_AGAIN_LATER, why));
+        }
         let desired = &state.desired;
         let config = desired.config();
         let mut pool = self.lock();
@@ -93,6 +97,7 @@ impl IpamPool {
             let mut all = prefixes
                 .iter()
                 .filter(|it| it.addr().is_ipv4() == v4)
+                .filter(|it| lost_address(state, network, it.addr()).is_none())
                 .peekable();
             if all.peek().is_none() {
                 continue;

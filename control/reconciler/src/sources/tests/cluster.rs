@@ -354,3 +354,13 @@ fn a_ready_node_takes_its_address_from_an_older_node_that_is_not_ready() {
         );
     }
 }
+
+#[test]
+fn the_younger_node_object_loses_a_shared_pod_cidr() {
+    for (since, has_lost) in [(6, true), (8, false)] {
+        let mut other = cluster_node("z", &["10.244.2.0/24"], Some(5));
+        other.since = since;
+        let (merged, _) = merged_of(&in_cluster(vec![other], Vec::new()));
+        assert_eq!(!merged.lost.is_empty(), has_lost, "{merged:?}");
+    }
+}
