@@ -14,7 +14,7 @@ use viaduct_gossip::{
 
 use crate::common::{
     AgentSetup, CLUSTER, Container, LONG_HEARTBEAT, Node, Runtime, TestAgent, TestCa, Testbed,
-    VtepAnnotation, wait_for,
+    VtepAnnotation, vtep_mac, wait_for,
 };
 
 /// Starts an agent that reads the manifests, and whose readiness does not depend on the CPU load.
@@ -243,4 +243,46 @@ fn a_host_that_has_lost_its_prefix_assigns_no_addresses() {
     Runtime::new(&holder).add(&Container::new(&bed.namespace("first")));
     set_prefix(&mut loser, 2, 1);
     Runtime::new(&loser).add(&container);
+}
+
+/// The second machine has a copy of the first one's key, or a key of its own.
+#[test]
+fn the_first_machine_keeps_its_name() {
+    for (state, problem) in [
+        ("state", "has the same name as this one"),
+        ("other-state", "a different key for the name"),
+    ] {
+        let mut bed = Testbed::new();
+        let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+        let [observer, owner] = [0, 1].map(|n| bed.gossiping_agent(&nodes[n], &[], 1));
+        observer.await_routes(&[2]);
+        let_a_second_pass();
+        let twin = start_twin(&bed, &nodes[2], &owner, state);
+        await_problem(&twin, problem, false);
+        wait_for("the name to stay with the first machine", || {
+            let routes = observer.routes().routes;
+            routes.len() == 2
+                && routes.iter().all(|it| it.vtep == "192.0.2.2")
+                && owner.status().ready
+        });
+    }
+}
+
+#[test]
+fn the_later_node_with_a_vtep_mac_is_not_ready() {
+    for (early, late) in [(1, 2), (2, 1)] {
+        let mut bed = Testbed::new();
+        let nodes = [early, late].map(|n| bed.node(n, 1));
+        let holder = bed.gossiping_agent(&nodes[0], &[], late);
+        let_a_second_pass();
+        let mut loser = bed.gossiping_agent(&nodes[1], &[], early);
+        loser.stop();
+        loser.edit_config(&vtep_mac(late), &vtep_mac(early));
+        loser.start();
+        await_problem(&loser, "had it first", false);
+        wait_for("the holder to report the conflict", || {
+            holder.problems_text().contains("it is this node's own")
+        });
+        assert!(!holder.problems_text().contains("had it first"));
+    }
 }

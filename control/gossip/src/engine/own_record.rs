@@ -365,8 +365,8 @@ impl Engine {
     /// this node's name. This node either refutes the record or gives up the name.
     ///
     /// The record comes from another node, or from an earlier run whose incarnation this node has
-    /// lost. A live node wins. If both are live, the lower instance number wins, so the conflict
-    /// ends.
+    /// lost. A live node wins. If both are live, the earlier start wins, and then the lower
+    /// instance number, so the conflict ends.
     pub(super) fn resolve_name_conflict(&mut self, now: Duration) {
         self.name_state = NameState::Held;
         let Some(rival) = self.rival.take() else {
@@ -376,7 +376,7 @@ impl Engine {
         let mut twins = self.liveness.members_named(&me.name).iter();
         let twin = twins.find(|m| m.instance == rival.instance).cloned();
         if let Some(to) = twin
-            && rival.instance < me.instance
+            && (to.incarnation, to.instance) < (me.incarnation, me.instance)
         {
             self.name_state = NameState::Yielded;
             self.events.push(GossipEvent::Yielded { to });

@@ -18,7 +18,7 @@ use viaduct_gossip::NetworkPart;
 
 use super::allowlist::Allowlist;
 use super::static_entries::{StaticNode, StaticReservations};
-use super::{Merger, NodeAnnouncement};
+use super::{Merger, NodeAnnouncement, Source};
 use crate::options::{MAX_NODE_ROUTES, unusable_vtep};
 
 /// A remote node's membership in one of this node's networks, with the remote node's validated
@@ -120,6 +120,7 @@ impl<'a> Merger<'a> {
                     announced,
                 };
                 if let Some((what, why)) = self.check_member(&part, vtep, statics, &mut macs) {
+                    self.report_lost_mac(node, &part);
                     self.reject_announced(index, &what, why);
                     continue;
                 }
@@ -136,6 +137,33 @@ impl<'a> Merger<'a> {
             }
         }
         parts
+    }
+
+    /// Reports a conflict if `node` has this node's VTEP MAC, and the other nodes leave it to `node`.
+    fn report_lost_mac(&mut self, node: &NodeAnnouncement, part: &NetworkMember<'_>) {
+        let sources = self.sources;
+        let me = sources
+            .announced
+            .iter()
+            .find(|it| it.name() == sources.node);
+        let (Some(me), Some(vtep), Some(network)) =
+            (me, part.vtep, sources.networks.get(part.network))
+        else {
+            return;
+        };
+        let mac = network.vtep_macs.for_underlay(vtep);
+        let is_ahead =
+            (node.overdue, oldest_claim(node), node.name()) < (false, oldest_claim(me), me.name());
+        if mac == part.mac_over(vtep) && is_ahead {
+            let why = format!(
+                "node {} had it first, so other nodes do not route here",
+                node.name()
+            );
+            self.reject(Source::Gossip, me.name(), &format!("VTEP MAC {mac}"), why);
+            if let Some(refused) = self.rejected.last_mut() {
+                refused.mend = Some("give this node another `vtep_mac` in [[networks]]".to_owned());
+            }
+        }
     }
 
     /// Reports a VNI that this node lacks, if it has the prefixes of a network that `node` lacks.
