@@ -63,8 +63,9 @@ pub use counters::{PortTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;
 pub use dsr::{BackendNodes, DsrBalancer, DsrDrops, DsrOptions};
 pub use encryption::{
-    EncryptionHeartbeat, EncryptionSteering, KernelPeer, KernelWireguard, SteeringCounters,
-    SteeringOptions, SteeringTable, check_encryption, remove_encryption,
+    EncryptionHeartbeat, EncryptionSteering, KernelPeer, KernelWireguard, NOTICE_LEN,
+    NOTICE_PRIORITY, Notice, SteeringCounters, SteeringOptions, SteeringTable, check_encryption,
+    remove_encryption,
 };
 pub use error::RouterError;
 pub use explain::{EgressFrame, FastPathMiss, FastPathMode, ForwardingPrediction, explain};

@@ -18,9 +18,20 @@ const PEER: [&str; 2] = ["192.0.2.2", "fd00:99::2"];
 
 /// Adds a container with the hostPort 8080 and no Pod object.
 fn add_container(bed: &mut Testbed, agent: &TestAgent) -> Namespace {
+    add_container_with(bed, agent, [])
+}
+
+/// Like [`add_container`], with further TCP hostPorts.
+fn add_container_with(
+    bed: &mut Testbed,
+    agent: &TestAgent,
+    more: impl IntoIterator<Item = u16>,
+) -> Namespace {
     let container = bed.namespace("container");
-    let mapping = |it| json!({ "hostPort": 8080, "containerPort": 80, "protocol": it });
-    let config = json!({ "runtimeConfig": { "portMappings": [mapping("tcp"), mapping("udp")] } });
+    let mapping = |port: u16, it| json!({ "hostPort": port, "containerPort": 80, "protocol": it });
+    let mut mappings = vec![mapping(8080, "tcp"), mapping(8080, "udp")];
+    mappings.extend(more.into_iter().map(|port| mapping(port, "tcp")));
+    let config = json!({ "runtimeConfig": { "portMappings": mappings } });
     Runtime::new(agent)
         .with(config)
         .add(&Container::new(&container));
@@ -130,9 +141,54 @@ fn a_host_port_without_a_pod_is_advertised_by_gossip() {
 }
 
 #[test]
-fn a_host_port_that_static_peers_cannot_learn_is_closed_until_it_is_listed() {
-    let (mut pair, wire) = static_pair(&fast_path());
+fn a_host_port_is_advertised_to_the_nodes_of_manifests() {
+    let mut hosts = TopologyBuilder::<2>::new();
+    hosts.encrypted = true;
+    let mut cluster = hosts.start([(1, "app")], &fast_path());
+    let wire = Wire::new(&cluster.nodes);
+    let _server = add_container(&mut cluster.bed, &cluster.agents[1]).serve("web", &[80]);
+    await_encryption(&wire, &cluster.nodes[0].namespace, 8080);
+}
+
+#[test]
+fn a_host_port_is_advertised_to_static_peers_through_the_tunnel() {
+    let setup = AgentSetup {
+        slow_path: "masquerade = true",
+        ..fast_path()
+    };
+    let (mut pair, wire) = static_pair(&setup);
     let _server = add_container(&mut pair.bed, &pair.agents[1]).serve("web", &[80]);
+    let host = pair.nodes[0].namespace.clone();
+    await_encryption(&wire, &host, 8080);
+    assert!(!pair.agents[1].problems_text().contains("hostPorts"));
+
+    // A masqueraded pod has its node's address, but its withdrawals do not leave the node.
+    let socket = |at: &Namespace| at.enter(|| UdpSocket::bind("0.0.0.0:0")).expect("a socket");
+    let withdrawal = [&b"vhp1"[..], &[0; 640]].concat();
+    let pod = socket(&pair.pods[1].namespace);
+    let before = wire.wireguard()[1];
+    for _ in 0..200 {
+        pod.send_to(&withdrawal, "192.0.2.1:7960").expect("sent");
+    }
+    await_pings(&pair);
+    assert!(wire.wireguard()[1] - before < 50 * 644);
+
+    // The sender remembers the port across a restart, while no notice can reach it.
+    pair.agents[1].stop();
+    pair.agents[0].stop();
+    pair.agents[0].start();
+    socket(&host).send_to(&[], (PEER[0], 8080)).expect("sent");
+    pair.agents[1].start();
+    await_pings(&pair);
+    wire.assert_only_wireguard();
+}
+
+#[test]
+fn a_host_port_beyond_the_advertisement_is_closed_until_it_is_listed() {
+    let (mut pair, wire) = static_pair(&fast_path());
+    // These ports fill the advertisement's 128 ranges.
+    let lower = (2000..).step_by(2).take(128);
+    let _server = add_container_with(&mut pair.bed, &pair.agents[1], lower).serve("web", &[80]);
     let is_reported = || pair.agents[1].problems_text().contains(": [8080]");
     wait_for("the problem", is_reported);
     for (transport, to) in [Tcp, Udp].into_iter().zip(PEER) {
@@ -187,5 +243,14 @@ fn a_host_port_in_the_annotation_is_encrypted_over_a_second_nic() {
     for client in [&host, &cluster.pods[0].namespace] {
         wait_for("a reply", || client.gets_reply(Udp, "198.51.100.2", 8080));
     }
+    // Only the annotation has this port.
+    let server = peer.enter(|| UdpSocket::bind("0.0.0.0:8079"));
+    let server = server.expect("a socket");
+    server.set_nonblocking(true).expect("set");
+    let client = host.enter(|| UdpSocket::bind("0.0.0.0:0"));
+    let client = client.expect("a socket");
+    wait_for("a datagram", || {
+        client.send_to(&[1], "198.51.100.2:8079").is_ok() && server.recv(&mut [0]).is_ok()
+    });
     wire.assert_only_wireguard();
 }

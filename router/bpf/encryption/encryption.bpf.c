@@ -231,6 +231,13 @@ static __always_inline bool is_host_to_frontend(struct __sk_buff *skb, const str
 		(!is_forwarded(skb, hdr) && skb->priority != HOST_REPLY_PRIORITY));
 }
 
+// Returns whether an outgoing packet is a notice from this node's agent.
+static __always_inline bool is_notice(struct __sk_buff *skb, const struct headers *hdr)
+{
+	return hdr->dport == public_port && skb->priority == NOTICE_PRIORITY &&
+	       !is_forwarded(skb, hdr);
+}
+
 // Returns whether a packet in `other_nics` is masqueraded, and for a process of the peer's host, such
 // as the API server. It stays in plaintext, because the peer may not accept its source in the tunnel.
 static __always_inline bool is_masqueraded_to_host(const struct headers *hdr)
@@ -352,7 +359,8 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 	// A packet for another node's pod follows the default route if the overlay's routes are gone.
 	if (!overlay && !device && required && pod_owner(&hdr.daddr) == OWNER_PEER)
 		return drop(skb, DROPPED_PLAINTEXT);
-	if (!overlay && !(device && (has_pod_data(skb, &hdr) || is_host_to_frontend(skb, &hdr))))
+	if (!overlay && !(device && (has_pod_data(skb, &hdr) || is_host_to_frontend(skb, &hdr) ||
+				     is_notice(skb, &hdr))))
 		return TC_ACT_UNSPEC;
 	if (!overlay && bpf_map_lookup_elem(&other_nics, &ifindex) && is_masqueraded_to_host(&hdr))
 		return TC_ACT_UNSPEC;
@@ -363,6 +371,9 @@ int viaduct_tc_encrypt(struct __sk_buff *skb)
 		count(SENT_PLAINTEXT, skb->gso_segs);
 		return TC_ACT_UNSPEC;
 	}
+	// The peer would take a masqueraded pod's datagram for a notice.
+	if (hdr.dport == public_port && !is_notice(skb, &hdr))
+		return TC_ACT_SHOT;
 	if (standby_is_active(&since))
 		is_first_contact(&hdr.daddr, since);
 	else if (*device != kernel_device)
@@ -423,6 +434,16 @@ static __always_inline bool opens_host_port(struct __sk_buff *skb, const struct 
 		addr_equal(&hdr->daddr, &own->addresses[1]) || is_own_address(&hdr->daddr));
 }
 
+// Stores a decrypted notice for the agent. WireGuard has verified its source address.
+static __always_inline void store_notice(struct __sk_buff *skb, const struct headers *hdr)
+{
+	struct notice *notice = lookup_first(&notice_buffer);
+
+	if (notice && bpf_map_lookup_elem(&peers, &hdr->saddr) &&
+	    !bpf_skb_load_bytes(skb, hdr->udp_offset + UDP_HLEN, notice, sizeof(*notice)))
+		bpf_map_update_elem(&notices, &hdr->saddr, notice, BPF_ANY);
+}
+
 // Ingress of the underlay interface, before all other programs.
 SEC("classifier")
 int viaduct_tc_admit(struct __sk_buff *skb)
@@ -437,9 +458,14 @@ int viaduct_tc_admit(struct __sk_buff *skb)
 	parsed = parse(skb, &hdr);
 	if (is_decrypted && hdr.dport == fallback_port)
 		skb->priority = decrypted_priority;
-	// Only `pass_to_standby` sends a WireGuard message through the tunnel.
+	// In the tunnel, WireGuard's port gets only notices, and the empty packets of
+	// `pass_to_standby`.
+	if (is_decrypted && hdr.dport == public_port) {
+		store_notice(skb, &hdr);
+		return TC_ACT_SHOT;
+	}
 	if (is_decrypted)
-		return hdr.dport == public_port ? TC_ACT_SHOT : TC_ACT_UNSPEC;
+		return TC_ACT_UNSPEC;
 	if (parsed == NOT_IP)
 		return TC_ACT_UNSPEC;
 	if (required && (parsed == UNPARSABLE || is_vxlan_port(hdr.dport) ||

@@ -19,6 +19,10 @@
 // The priority of a host's reply to a client whose port equals a NodePort or a hostPort. nftables
 // sets it. Must match router/fib/src/ids.rs.
 #define HOST_REPLY_PRIORITY 0x76670000
+// The priority of the agent's notices, which only a privileged socket can set, and their length.
+// Both must match router/src/bpf/encryption.rs.
+#define NOTICE_PRIORITY 0x76690000
+#define NOTICE_LEN 644
 
 // Set by the loader.
 
@@ -61,6 +65,11 @@ struct destination_key {
 struct fragment_key {
 	struct ip_addr daddr;
 	__u32 id;
+};
+
+// A message from a peer's agent (control/daemon/src/encryption/notices.rs).
+struct notice {
+	__u8 bytes[NOTICE_LEN];
 };
 
 enum owner { OWNER_NONE, OWNER_THIS_NODE, OWNER_PEER };
@@ -108,6 +117,10 @@ DEFINE_MAP_NO_PREALLOC(vxlan_ports, BPF_MAP_TYPE_HASH, MAX_VXLAN_PORTS, __u32, _
 DEFINE_MAP(fragments, BPF_MAP_TYPE_LRU_HASH, 1024, struct fragment_key, __u32);
 // The peers for which the standby has had a packet, each with the expired deadline of that time.
 DEFINE_MAP(contacted, BPF_MAP_TYPE_LRU_HASH, 8192, struct ip_addr, __u64);
+// The latest notice from each peer's address.
+DEFINE_MAP_NO_PREALLOC(notices, BPF_MAP_TYPE_HASH, 8192, struct ip_addr, struct notice);
+// A notice is too large for the stack.
+DEFINE_PERCPU_ARRAY(notice_buffer, 1, struct notice);
 DEFINE_PERCPU_ARRAY(counters, COUNTERS, __u64);
 
 static __always_inline void count(enum counter counter, __u32 packets)

@@ -1,7 +1,10 @@
 //! Loads the encryption programs, and defines their map types. Mirrors
 //! `router/bpf/encryption/encryption_maps.h`.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use aya::maps::{MapData, PerCpuArray};
@@ -16,8 +19,9 @@ use super::gauges::{LruGauges, MapGauge};
 use super::libbpf::SharedMaps;
 use super::maps::{BpfMap, MirroredHash, RepairMap};
 use super::mirror::MapOps;
-use super::{L4Addr, classifier, failed, format_error_chain};
+use super::{L4Addr, classifier, failed, format_error_chain, to_mapped_octets};
 use crate::error::RouterError;
+use crate::flow_tuple::from_mapped_octets;
 
 /// The tc program on the underlay's egress.
 pub(crate) const ENCRYPT: &str = "viaduct_tc_encrypt";
@@ -28,6 +32,14 @@ pub(crate) const DECRYPTED: &str = "viaduct_tc_decrypted";
 /// The tc program on the ingress of the kernel's VXLAN devices.
 pub(crate) const VXLAN_IN: &str = "viaduct_tc_vxlan_in";
 const LOOKUP: &str = "viaduct_vxlan_lookup";
+
+/// The socket priority that sends a datagram for a peer's WireGuard port through the tunnel.
+pub const NOTICE_PRIORITY: u32 = 0x7669_0000;
+/// The length of a [`Notice`].
+pub const NOTICE_LEN: usize = 644;
+
+/// The payload of a datagram with the [`NOTICE_PRIORITY`] (`struct notice`).
+pub type Notice = [u8; NOTICE_LEN];
 
 /// The values of `enum owner`.
 pub(crate) const OWNER_THIS_NODE: u32 = 1;
@@ -123,6 +135,34 @@ impl QueueMap {
     }
 }
 
+/// The map that holds the latest notice from each peer's address.
+pub(crate) struct NoticeMap {
+    map: BpfMap<[u8; 16], Notice>,
+    pin: PathBuf,
+}
+
+impl NoticeMap {
+    /// Returns the notices, and pins the map for the next agent if there are any.
+    pub(crate) fn read(&self) -> io::Result<BTreeMap<IpAddr, Notice>> {
+        let mut all = BTreeMap::new();
+        self.map.read_batches(64, |senders, notices| {
+            let senders = senders.iter().map(|it| from_mapped_octets(*it));
+            all.extend(senders.zip(notices.iter().copied()));
+            Ok(())
+        })?;
+        if !all.is_empty() && !self.pin.exists() {
+            // The next call tries again.
+            let _ = self.map.pin(&self.pin);
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn remove(&mut self, sender: IpAddr) {
+        // This fails only if the entry is gone.
+        let _ = self.map.delete(&to_mapped_octets(sender));
+    }
+}
+
 /// The loaded encryption programs and their maps.
 pub(crate) struct EncryptionPrograms {
     ebpf: Ebpf,
@@ -131,6 +171,7 @@ pub(crate) struct EncryptionPrograms {
     pub(crate) confinement: Option<Object>,
     underlay: BpfMap<u32, UnderlayEntry>,
     pub(crate) queues: QueueMap,
+    pub(crate) notices: NoticeMap,
     pub(crate) peers: MirroredHash<[u8; 16], u32>,
     pub(crate) pod_prefixes: MirroredHash<SourcePrefixKey, u32>,
     pub(crate) destinations: MirroredHash<DestinationKey, u32>,
@@ -161,16 +202,22 @@ impl CounterMap {
 }
 
 impl EncryptionPrograms {
-    /// Loads the programs, without attaching them.
+    /// Loads the programs, without attaching them. Reuses the map of notices if a previous agent
+    /// has pinned it at `notices`.
     pub(crate) fn load(
         constants: Constants,
+        notices: &Path,
     ) -> Result<(Self, DeadlineMap, CounterMap), RouterError> {
         let cannot_load = |error: &dyn std::error::Error| {
             failed("cannot load the eBPF programs for encryption")(format_error_chain(error))
         };
         let mut dsr_mac = [0_u8; 8];
         dsr_mac[..6].copy_from_slice(&DSR_MAC.0);
-        let mut ebpf = EbpfLoader::new()
+        let mut loader = EbpfLoader::new();
+        if notices.exists() {
+            loader.map_pin_path("notices", notices);
+        }
+        let mut ebpf = loader
             .override_global("dsr_mac", &dsr_mac, true)
             .override_global("required", &u32::from(constants.required), true)
             .override_global("public_port", &u32::from(constants.public_port), true)
@@ -202,6 +249,11 @@ impl EncryptionPrograms {
             BpfMap::from_ebpf(&mut ebpf, "queues")?.with_counted_gauge("encryption/queues");
         let programs = Self {
             queues: QueueMap(Arc::new(Mutex::new(queues))),
+            notices: NoticeMap {
+                map: BpfMap::from_ebpf(&mut ebpf, "notices")?
+                    .with_counted_gauge("encryption/notices"),
+                pin: notices.to_owned(),
+            },
             underlay: BpfMap::from_ebpf(&mut ebpf, "underlay")?,
             _gauges: MapGauge::of_lru_maps(&ebpf, "encryption"),
             peers: MirroredHash::from_ebpf(&mut ebpf, "encryption/peers")?,

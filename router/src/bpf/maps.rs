@@ -191,6 +191,10 @@ impl<K: Pod, V: Pod> BpfMap<K, V> {
         Self::new(map).map_err(io::Error::other)
     }
 
+    pub(super) fn pin(&self, pin: &std::path::Path) -> io::Result<()> {
+        self.map.pin(pin).map_err(io::Error::other)
+    }
+
     /// Checks the map's key and value sizes.
     pub(super) fn new(map: MapData) -> Result<Self, String> {
         let info = map.info().map_err(|e| format_error_chain(&e))?;

@@ -107,7 +107,7 @@ fn the_verifier_accepts_the_encryption_programs() {
             kernel_device,
             fallback_port: 8472,
         };
-        encryption::EncryptionPrograms::load(constants)
+        encryption::EncryptionPrograms::load(constants, "".as_ref())
             .unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
     }
 }
@@ -154,7 +154,7 @@ fn every_bounded_map_has_a_gauge() {
         BpfDatapath::load(pins.path(), &[], options).unwrap(),
         SocketPrograms::load(pins.path(), 16, 16, true).unwrap(),
         DsrProgram::load(pins.path(), 8472).unwrap(),
-        encryption::EncryptionPrograms::load(constants).unwrap(),
+        encryption::EncryptionPrograms::load(constants, "".as_ref()).unwrap(),
         load_memif_steering(1, 2, false, &[0; 2 * 8192], 3).unwrap(),
     );
     let gauges: BTreeSet<_> = MapGauge::all().iter().map(|it| it.name.clone()).collect();

@@ -13,6 +13,7 @@ pub use self::heartbeat::EncryptionHeartbeat;
 pub use self::kernel_device::{KernelPeer, KernelWireguard};
 pub use self::steering::{EncryptionSteering, SteeringCounters, SteeringOptions, SteeringTable};
 use crate::bpf::attach::has_tcx;
+pub use crate::bpf::encryption::{NOTICE_LEN, NOTICE_PRIORITY, Notice};
 use crate::bpf::has_btf;
 use crate::error::RouterError;
 use crate::pins::{ENCRYPTION_LINK, pins_with_prefix, remove_empty_dirs};

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs::{self, File};
+use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ use super::confinement::Confinement;
 use super::heartbeat::EncryptionHeartbeat;
 use crate::bpf::encryption::{
     ADMIT, Constants, CounterMap, DECRYPTED, Destination, DestinationKey, ENCRYPT,
-    EncryptionPrograms, OWNER_PEER, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN,
+    EncryptionPrograms, Notice, OWNER_PEER, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN,
 };
 use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
 use crate::error::RouterError;
@@ -170,13 +171,16 @@ impl EncryptionSteering {
     /// Fails if the kernel rejects a program.
     pub fn load(options: SteeringOptions) -> Result<Self, RouterError> {
         let (kernel_device, kernel_port) = options.kernel_device.unwrap_or((0, options.port));
-        let (mut programs, deadline, counters) = EncryptionPrograms::load(Constants {
+        let constants = Constants {
             required: options.required,
             public_port: options.port,
             kernel_port,
             kernel_device,
             fallback_port: options.vxlan_ports.first().copied().unwrap_or_default(),
-        })?;
+        };
+        // With a link's prefix, every release removes the pin together with the programs.
+        let notices = options.pins.join(pin_name("notices"));
+        let (mut programs, deadline, counters) = EncryptionPrograms::load(constants, &notices)?;
         let ports = options.vxlan_ports.iter().map(|it| (u32::from(*it), 1));
         let doing = "cannot write the VXLAN ports to the encryption maps";
         programs.vxlan_ports.replace(ports.collect(), doing)?;
@@ -219,6 +223,19 @@ impl EncryptionSteering {
         let prefixes = prefixes.map(|(it, owner): (IpNet, _)| (it.into(), owner));
         let _ = self.programs.pod_prefixes.replace(prefixes.collect(), "");
         let _ = (self.programs.destinations).replace(table.destinations(), "");
+    }
+
+    /// Returns the latest notice from each peer's address. Notices outlive the agent.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be read.
+    pub fn notices(&self) -> io::Result<BTreeMap<IpAddr, Notice>> {
+        self.programs.notices.read()
+    }
+
+    /// Forgets the notice from an address.
+    pub fn forget_notice(&mut self, sender: IpAddr) {
+        self.programs.notices.remove(sender);
     }
 
     /// Repairs the maps, and returns a message for each that is still wrong. Call this once per

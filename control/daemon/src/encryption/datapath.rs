@@ -17,7 +17,8 @@ use viaduct_wireguard::{
 };
 
 use super::kernel::KernelDevice;
-use super::plan::{Plan, PlanInputs};
+use super::notices::NoticeSender;
+use super::plan::{Notices, Plan, PlanInputs};
 
 /// The longest interval between the workers' heartbeats.
 const MAX_BEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,6 +37,8 @@ pub(super) struct Datapath {
     pub(super) kernel: Option<KernelDevice>,
     pub(super) plan: Plan,
     pub(super) sessions: BTreeMap<PublicKey, SessionStatus>,
+    notices: Notices,
+    notice_sender: NoticeSender,
     /// The ifindex of the device that encrypts, for each worker.
     devices: Vec<u32>,
     peers: Vec<PeerConfig>,
@@ -116,15 +119,33 @@ impl Datapath {
             kernel,
             plan: Plan::default(),
             sessions: BTreeMap::new(),
+            notices: Notices::new(),
+            notice_sender: NoticeSender::default(),
             devices,
             peers: Vec::new(),
             new_peers: Vec::new(),
         })
     }
 
+    /// Reads the peers' notices, and returns whether they have changed.
+    pub(super) fn receive_notices(&mut self) -> bool {
+        // After a failure, the previous notices stay in effect.
+        let Ok(notices) = self.steering.notices() else {
+            return false;
+        };
+        let has_changed = notices != self.notices;
+        self.notices = notices;
+        has_changed
+    }
+
+    /// Sends this node's notices from its `vteps`. Call this only while the programs are attached.
+    pub(super) fn send_notices(&mut self, vteps: &[IpAddr]) {
+        (self.notice_sender).send(&self.plan, vteps, self.config.port);
+    }
+
     /// Applies a new plan to the workers and to the maps. The kernel's device follows in `sync_kernel`.
     pub(super) fn update(&mut self, inputs: &PlanInputs) {
-        let plan = self.plan.next(inputs, self.public_key);
+        let plan = self.plan.next(inputs, &self.notices, self.public_key);
         if plan == self.plan {
             return;
         }
@@ -160,6 +181,10 @@ impl Datapath {
             .nodes
             .extend(plan.blocked.iter().map(|it| (*it, None)));
         self.steering.set(&table);
+        let addresses: BTreeSet<_> = table.nodes.iter().map(|it| it.0).collect();
+        for &sender in self.notices.keys().filter(|it| !addresses.contains(*it)) {
+            self.steering.forget_notice(sender);
+        }
         self.plan = plan;
     }
 

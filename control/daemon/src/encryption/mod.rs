@@ -7,6 +7,7 @@ mod datapath;
 mod host_ports;
 mod kernel;
 pub(crate) mod key_file;
+mod notices;
 mod plan;
 mod status;
 
@@ -73,8 +74,9 @@ struct Shared {
 
 /// The inputs of one pass over the datapath.
 struct Pass {
-    /// The inputs of the plan, if they have changed.
-    inputs: Option<PlanInputs>,
+    inputs: PlanInputs,
+    /// Whether `inputs` differ from those of the previous pass.
+    has_changed: bool,
     underlay: Option<LinkInfo>,
     addresses: Vec<IpAddr>,
     vxlan_devices: Vec<String>,
@@ -172,7 +174,8 @@ impl EncryptionManager {
         }
         let underlay = Kernel::open()?.link_by_name(&options.underlay.name).await;
         self.apply(&Pass {
-            inputs: Some(inputs),
+            inputs,
+            has_changed: true,
             underlay: underlay.ok(),
             addresses,
             vxlan_devices: Vec::new(),
@@ -204,8 +207,8 @@ impl EncryptionManager {
         if let Some(workers) = &mut datapath.workers {
             workers.set_sources(&pass.addresses);
         }
-        if let Some(inputs) = &pass.inputs {
-            datapath.update(inputs);
+        if datapath.receive_notices() || pass.has_changed {
+            datapath.update(&pass.inputs);
             self.advertise(datapath);
             let (plan, frontends) = (&datapath.plan, &self.0.frontends);
             if frontends.set(&plan.own_addresses, &plan.node_ports, plan.peer_frontends()) {
@@ -227,6 +230,9 @@ impl EncryptionManager {
         let synced = datapath.sync_kernel(pass.underlay.as_ref(), pass.resumed);
         errors.extend(synced.err());
         datapath.start_handshakes();
+        if errors.is_empty() && pass.underlay.is_some() {
+            datapath.send_notices(&pass.addresses);
+        }
         let errors = errors.iter().map(|error| format!("{error:#}"));
         let faults: Vec<_> = errors.chain(datapath.steering.repair()).collect();
         let before = self.status();
@@ -279,7 +285,7 @@ impl EncryptionManager {
                 gossip: gossip.as_mut().map(|it| it.borrow_and_update().clone()),
             };
             let has_changed = applied.as_ref().is_none_or(|it| !it.is_same(&inputs));
-            applied = Some(inputs);
+            applied = Some(inputs.clone());
             let node = agent.get();
             // A new VXLAN device can send nothing before the next pass.
             let indexes = vxlan_devices(&node)
@@ -290,7 +296,8 @@ impl EncryptionManager {
                 continue;
             }
             let pass = Pass {
-                inputs: applied.clone().filter(|_| has_changed),
+                inputs,
+                has_changed,
                 underlay: kernel.link_by_name(&node.underlay_interface).await.ok(),
                 addresses: node.underlay_addresses.clone(),
                 vxlan_devices: vxlan_devices(&node).to_vec(),

@@ -11,6 +11,7 @@ use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_model::{Cluster, HostPort};
 use viaduct_reconciler::RouteOptions;
 use viaduct_reconciler::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
+use viaduct_router::Notice;
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
 use super::host_ports::{self, PROTOCOLS, Ports};
@@ -23,6 +24,9 @@ const MAX_BLOCKED_ADDRESSES: usize = 256;
 /// The number of hostPorts that are listed with their addresses. Any further one counts as open on
 /// all nodes, like a NodePort, so that no number of hostPorts can fill the map.
 const MAX_HOST_PORTS: usize = 65_536;
+
+/// The latest notice from each peer's address.
+pub(super) type Notices = BTreeMap<IpAddr, Notice>;
 
 /// The state from which a [`Plan`] is derived.
 #[derive(Clone)]
@@ -149,7 +153,7 @@ pub(super) struct Node {
     /// The node's key, or the reason why it has no usable one.
     pub(super) key: Result<PublicKey, String>,
     /// The address to send to. IPv4 is preferred.
-    vtep: IpAddr,
+    pub(super) vtep: IpAddr,
     pub(super) addresses: BTreeSet<IpAddr>,
     /// The node's pod prefixes in the default network. The others exist only inside VXLAN.
     pub(super) prefixes: Vec<IpNet>,
@@ -178,13 +182,15 @@ pub(super) struct Plan {
     pub(super) own_host_ports: Ports,
     /// The hostPorts that this node advertises.
     pub(super) advertised_host_ports: Vec<String>,
-    /// This node's hostPorts that some other nodes cannot learn.
+    /// The hostPorts that this node advertises through the tunnel too.
+    pub(super) noticed_host_ports: Ports,
+    /// This node's hostPorts that exceed the limits of an advertisement.
     pub(super) unknown_host_ports: Vec<u16>,
 }
 
 impl Plan {
     /// Derives the plan that follows this one. `own_key` is this node's public key.
-    pub(super) fn next(&self, inputs: &PlanInputs, own_key: PublicKey) -> Self {
+    pub(super) fn next(&self, inputs: &PlanInputs, notices: &Notices, own_key: PublicKey) -> Self {
         let (config, wanted) = (inputs.desired.config(), &inputs.merged.wanted);
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
@@ -223,7 +229,7 @@ impl Plan {
             plan.add_host_ports(ports, &config.node.name);
         }
         if let Some(encryption) = &config.encryption {
-            plan.add_undeclared_host_ports(inputs, encryption);
+            plan.add_undeclared_host_ports(inputs, notices, encryption);
         }
         // The orchestrator's first snapshot has no Services yet.
         if config.services && inputs.services.is_none() {
@@ -246,16 +252,21 @@ impl Plan {
     }
 
     /// Adds the hostPorts that have no Pod object.
-    fn add_undeclared_host_ports(&mut self, inputs: &PlanInputs, encryption: &EncryptionConfig) {
+    fn add_undeclared_host_ports(
+        &mut self,
+        inputs: &PlanInputs,
+        notices: &Notices,
+        encryption: &EncryptionConfig,
+    ) {
         let (own_name, listed) = (&inputs.desired.config().node.name, &encryption.host_ports);
         let own = host_ports::undeclared(&inputs.desired, inputs.cluster.as_deref());
         self.advertised_host_ports = host_ports::encode(&own);
         self.own_host_ports.clone_from(&own);
-        let mut known = host_ports::decode(&self.advertised_host_ports);
+        let known = host_ports::decode(&self.advertised_host_ports);
         // A node whose key is configured receives no advertisements, and manifests have none.
         let config = inputs.desired.config();
         if !encryption.peers.is_empty() || (config.gossip.is_none() && !config.has_api_servers()) {
-            known.clear();
+            self.noticed_host_ports.clone_from(&known);
         }
         let unknown = own.difference(&known).map(|it| it.1);
         let unknown: BTreeSet<_> = unknown.filter(|it| !listed.contains(it)).collect();
@@ -266,10 +277,12 @@ impl Plan {
                 .flat_map(|port| PROTOCOLS.map(|it| (it, *port))),
         );
 
-        let peers = self
-            .nodes
-            .keys()
-            .map(|it| (it, inputs.advertised_host_ports(it)));
+        let peers = self.nodes.iter().map(|(name, node)| {
+            let mut ports = inputs.advertised_host_ports(name);
+            let notices = node.addresses.iter().filter_map(|it| notices.get(it));
+            ports.extend(notices.flat_map(host_ports::decode_notice));
+            (name, ports)
+        });
         let all = [(own_name, own)].into_iter().chain(peers);
         let all = all.filter(|it| !it.1.is_empty()).map(|(name, ports)| {
             let ports = ports.into_iter().map(|(protocol, port)| HostPort {
