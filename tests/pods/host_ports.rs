@@ -1,13 +1,14 @@
 //! Tests of `hostPort` mappings to containers.
 
+use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::common::Transport::{Tcp, Udp};
 use crate::common::{
-    Container, Node, PLUGINS, PYTHON, Runtime, Testbed, addresses, assert_no_container_state,
-    one_agent, script, socket_address, two_agents,
+    AgentSetup, Container, Node, PLUGINS, PYTHON, Runtime, Testbed, addresses,
+    assert_no_container_state, local_api_config, one_agent, script, socket_address, two_agents,
 };
 
 /// Returns a copy of the mock container runtime `runtime` that requests the hostPort `mappings` in
@@ -185,4 +186,60 @@ fn chained_portmap_plugin_works() {
     assert!(!outside.gets_reply(Tcp, "192.0.2.1", 8080));
     runtime.del(&container);
     assert_no_container_state(&node);
+}
+
+#[test]
+fn a_pod_cannot_take_the_port_of_another_pod_the_agent_or_the_host() {
+    let mut bed = Testbed::new();
+    let more = local_api_config(bed.directory.path()) + "[metrics]\n";
+    let node = bed.node(1, 1);
+    let host = &node.namespace;
+    let _api = host.api_server(&json!({ "nodes": [{
+        "metadata": { "name": bed.node_name(1) },
+        "spec": { "podCIDRs": ["10.244.1.0/24", "fd00:10:244:1::/64"] },
+    }] }));
+    let setup = AgentSetup {
+        more: &more,
+        ..AgentSetup::default()
+    };
+    let mut agent = bed.agent_with(&node, &[], &[], &setup);
+    let _sockets = host.enter(|| {
+        let tcp = ["0.0.0.0:22", "[::]:10250"].map(|it| TcpListener::bind(it).expect("bound"));
+        let udp = ["127.0.0.53:53", "[::1]:323"].map(|it| UdpSocket::bind(it).expect("bound"));
+        (tcp, udp)
+    });
+    let runtime = Runtime::new(&agent);
+    let [first, second] = ["first", "second"].map(|name| Container {
+        arguments: format!("K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}"),
+        ..Container::new(&bed.namespace(name))
+    });
+    let free = [
+        mapping(8080, "tcp", None),
+        mapping(22, "udp", None),
+        mapping(22, "tcp", Some("fd00:99::1")),
+        mapping(53, "udp", Some("192.0.2.1")),
+    ];
+    with_port_mappings(&runtime, &json!(free)).add(&first);
+    let assert_refused = || {
+        for (wanted, holder) in [
+            (mapping(8080, "tcp", Some("192.0.2.1")), "shop/first"),
+            (mapping(8472, "udp", None), "VXLAN"),
+            (mapping(7951, "tcp", Some("192.0.2.1")), "the metrics"),
+            (mapping(22, "tcp", Some("192.0.2.1")), "a process"),
+            (mapping(10250, "tcp", Some("192.0.2.1")), "a process"),
+            (mapping(53, "udp", Some("127.0.0.53")), "a process"),
+            (mapping(323, "udp", None), "a process"),
+        ] {
+            let runtime = with_port_mappings(&runtime, &json!([wanted]));
+            let (code, why) = runtime.call("ADD", &second).failed();
+            assert!(
+                code == 101 && why.contains(holder),
+                "{wanted}: {code} {why}"
+            );
+        }
+    };
+    assert_refused();
+    agent.kill();
+    agent.start();
+    assert_refused();
 }

@@ -7,7 +7,7 @@ use viaduct_config::{ConfigEntry, Endpoint, PodEntry};
 use viaduct_netlink::{Kernel, LinkInfo};
 use viaduct_reconciler::HostPort;
 
-use super::DesiredState;
+use super::{DesiredState, host_sockets};
 use crate::state::checkpoint::{
     CheckpointEntry, ContainerRecord, ReleasedAddress, StoredInterface,
 };
@@ -141,6 +141,14 @@ impl DesiredState {
     /// Fails if one of the container's hostPorts is already in use or is requested twice.
     fn check_host_ports(&self, container: &ContainerRecord) -> Result<(), CniError> {
         let wanted = &container.port_mappings;
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let mut held = host_sockets::of_agent(&self.config);
+        // Outside a cluster, a runtime such as podman binds the port itself, to reserve it.
+        if self.config.has_api_servers() && container.pod.is_some() {
+            held.extend(host_sockets::of_servers());
+        }
         for (index, mapping) in wanted.iter().enumerate() {
             let twice = wanted
                 .iter()
@@ -149,15 +157,20 @@ impl DesiredState {
             let mut others = self.containers();
             let other =
                 others.find(|(_, it)| it.port_mappings.iter().any(|other| overlap(mapping, other)));
-            let whose = match other {
-                Some((pod, _)) => pod.name.clone().unwrap_or_default(),
-                None if twice => "the same container".to_owned(),
-                None => continue,
+            let mapping = host_port(mapping);
+            let socket = held.iter().find(|it| it.conflicts_with(&mapping));
+            let taken = match (other, socket) {
+                (Some((pod, _)), _) => {
+                    format!("mapped to {}", pod.name.as_deref().unwrap_or_default())
+                }
+                (None, Some(socket)) => format!("in use by {}", socket.holder),
+                (None, None) if twice => "mapped to the same container".to_owned(),
+                (None, None) => continue,
             };
-            let (port, protocol) = (mapping.host_port, host_port(mapping).protocol);
+            let HostPort { port, protocol, .. } = mapping;
             let text = format!(
-                "port {port} ({protocol}) of this node is already mapped to {whose}: choose \
-                 another hostPort"
+                "port {port} ({protocol}) of this node is already {taken}: choose another \
+                 hostPort or hostIP"
             );
             return Err(CniError::new(code::PORT_TAKEN, text));
         }
