@@ -2,6 +2,7 @@
 
 mod api_server;
 mod changes;
+mod conflicts;
 mod failures;
 mod protections;
 mod rig;

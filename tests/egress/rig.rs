@@ -31,7 +31,7 @@ pub(super) const PATIENT: Duration = Duration::from_secs(30);
 const BRIEF: Duration = Duration::from_millis(500);
 
 pub(super) const KEYS: &str = "egress_gateways = true\n";
-const POOL: &str = "services = true\n[[load_balancer.pools]]\nname = 'lan'\n\
+pub(super) const POOL: &str = "services = true\n[[load_balancer.pools]]\nname = 'lan'\n\
     addresses = ['192.0.2.200-192.0.2.201', 'fd00:99::200-fd00:99::201']\n";
 
 /// Returns the setup of agents that masquerade. `more` continues `[kubernetes]`.

@@ -384,7 +384,8 @@ impl AllocatorState<'_> {
     ) -> Result<IpAddr, String> {
         if self.reserved.contains(&address) {
             return Err(format!(
-                "it requests {address}, which is a node's address or internal to the cluster"
+                "it requests {address}, which is an egress IP, a node's address or internal to the \
+                 cluster"
             ));
         }
         if is_broadcast(self.pools, address) {

@@ -129,16 +129,43 @@ impl Ledger {
         allocation
     }
 
-    /// Returns the leased addresses that each Service is allowed to keep, in order of preference.
-    /// If several nodes' lease tables list an address, the table with the highest precedence
-    /// decides which Services have that address.
-    fn offers(&self, peers: &[PeerTable]) -> BTreeMap<u64, Vec<IpAddr>> {
+    /// Returns the addresses that are leased to `services`, each with one of its Services. The
+    /// table with the highest precedence that lists a Service decides.
+    pub fn holders<'a, N: Display>(
+        &self,
+        services: impl Iterator<Item = &'a N>,
+        peers: &[PeerTable],
+    ) -> BTreeMap<IpAddr, &'a N> {
+        let mut unseen: BTreeMap<_, _> = services.map(|it| (service_key(it), it)).collect();
+        let mut holders = BTreeMap::new();
+        for table in self.by_precedence(peers) {
+            for lease in &table.leases {
+                if let Some(name) = unseen.get(&lease.service) {
+                    holders.entry(lease.address).or_insert(*name);
+                }
+            }
+            for lease in &table.leases {
+                unseen.remove(&lease.service);
+            }
+        }
+        holders
+    }
+
+    /// Returns this node's table and those of its peers, with the highest precedence first.
+    fn by_precedence<'a>(&'a self, peers: &'a [PeerTable]) -> Vec<&'a LeaseTable> {
         let of = |senior: bool| {
             let peers = peers.iter().filter(move |it| it.senior == senior);
             peers.map(|it| &it.table)
         };
         let mut tables: Vec<_> = of(true).chain([&self.table]).chain(of(false)).collect();
         tables.sort_by_key(|it| Reverse(it.revision));
+        tables
+    }
+
+    /// Returns the leased addresses that each Service is allowed to keep, in order of preference.
+    /// If several nodes' lease tables list an address, the table with the highest precedence
+    /// decides which Services have that address.
+    fn offers(&self, peers: &[PeerTable]) -> BTreeMap<u64, Vec<IpAddr>> {
         let mut offers = BTreeMap::<_, Vec<_>>::new();
         let mut listed = BTreeSet::new();
         let mut offer = |lease: &Lease, listed: &BTreeSet<IpAddr>| {
@@ -146,7 +173,7 @@ impl Ledger {
                 offers.entry(lease.service).or_default().push(lease.address);
             }
         };
-        for table in tables {
+        for table in self.by_precedence(peers) {
             for lease in &table.leases {
                 offer(lease, &listed);
             }

@@ -32,12 +32,13 @@ use self::addresses::HostAddresses;
 pub(crate) use self::claims::Claims;
 use self::election::{Election, Holder, View};
 use self::nodes::Channel;
+pub(crate) use self::nodes::held_ips;
 pub(crate) use self::plan::Decision;
 use self::plan::{Decisions, PlanInputs};
 use self::probe::Probes;
-use self::slots::{SlotId, Slots, SlottedPolicy, node_labels};
+use self::slots::{Incumbents, SlotId, Slots, SlottedPolicy, node_labels};
 use self::store::Stored;
-use crate::load_balancer::{JOIN_DELAYS, is_in_pool};
+use crate::load_balancer::{AssignedServices, JOIN_DELAYS, is_in_pool};
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
 
@@ -80,6 +81,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) next: Option<&'a DesiredState>,
     pub(crate) merged: &'a Arc<MergeResult>,
     pub(crate) cluster: &'a ClusterState,
+    pub(crate) assigned: &'a AssignedServices,
     pub(crate) gossip: Option<&'a GossipNodes>,
     pub(crate) has_underlay: bool,
 }
@@ -88,6 +90,7 @@ type SlotInputs = (
     Objects<String, EgressPolicy>,
     Objects<String, Node>,
     Option<LoadBalancerConfig>,
+    Incumbents,
 );
 
 /// Keeps an [`EgressState`] up to date.
@@ -164,7 +167,7 @@ impl Egress {
     pub(crate) fn update(&mut self, sources: &Sources<'_>) -> Arc<EgressState> {
         let (config, cluster) = (sources.desired.config(), &*sources.cluster.cluster);
         let me = &config.node.name;
-        self.update_slots(config, cluster, sources.merged);
+        self.update_slots(sources);
         let able = self.able(config);
         let holders = self.elect(sources, &able);
         self.local_pods.update(&cluster.pods, |it| it.is_on(me));
@@ -201,19 +204,33 @@ impl Egress {
         self.state()
     }
 
-    fn update_slots(&mut self, config: &Config, cluster: &Cluster, merged: &Arc<MergeResult>) {
+    fn update_slots(&mut self, sources: &Sources<'_>) {
+        let (config, merged) = (sources.desired.config(), sources.merged);
+        let cluster = &*sources.cluster.cluster;
+        let channel = (sources.gossip).map_or(Channel::Nodes(cluster), Channel::Gossip);
         let (policies, me) = (&cluster.egress.policies, &*config.node.name);
         let inputs = (
             policies.clone(),
             cluster.nodes.clone(),
             config.load_balancer.clone(),
+            Incumbents {
+                services: sources.assigned.refused_egress_ips.clone(),
+                nodes: channel.claimants(me, &self.stored.claims),
+            },
         );
         let known = self.slot_inputs.as_ref();
         if !known.is_some_and(|it| it.0 == inputs && Arc::ptr_eq(&it.1, merged)) {
             self.tunnels = nodes::tunnels(merged, &cluster.nodes, me);
             let names = cluster.nodes.keys().chain(self.tunnels.keys());
             let names = names.map(String::as_str).chain([me]).collect();
-            self.slots = Slots::new(policies, &cluster.nodes, &names, inputs.2.as_ref());
+            let (_, _, balancer, incumbents) = &inputs;
+            self.slots = Slots::new(
+                policies,
+                &cluster.nodes,
+                &names,
+                balancer.as_ref(),
+                incumbents,
+            );
             self.plan_inputs = None;
         }
         // The newest maps share their structure with the next ones, which makes comparing cheap.

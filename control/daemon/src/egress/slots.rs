@@ -12,7 +12,7 @@ use viaduct_balancer::{ElectionCandidate, hash};
 use viaduct_config::LoadBalancerConfig;
 use viaduct_encap::MacAddr;
 use viaduct_model::egress::{EgressGateway, EgressPolicy, EgressSource};
-use viaduct_model::{Labels, Node, Objects, Problem};
+use viaduct_model::{Labels, Node, ObjectName, Objects, Problem};
 
 use crate::load_balancer::is_in_pool;
 
@@ -76,6 +76,15 @@ pub(super) struct SlottedPolicy {
     pub(super) slots: Vec<SlotId>,
 }
 
+/// The present holders of addresses, which keep them whatever the policies' ages.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Incumbents {
+    /// The Services that hold an `egressIP`.
+    pub(super) services: BTreeMap<IpAddr, ObjectName>,
+    /// The nodes that claim the slots.
+    pub(super) nodes: BTreeMap<SlotId, String>,
+}
+
 /// All policies and slots.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
@@ -92,12 +101,25 @@ impl Slots {
         nodes: &Objects<String, Node>,
         names: &BTreeSet<&str>,
         balancer: Option<&LoadBalancerConfig>,
+        incumbents: &Incumbents,
     ) -> Self {
         let labels = names.iter().map(|it| (*it, node_labels(nodes, it)));
         let labels: Vec<_> = labels.collect();
         let mut policies: Vec<_> = policies.iter().collect();
         policies.sort_by_key(|(_, it)| (it.mistake.is_some(), it.created));
         let (mut this, mut selections) = (Self::default(), BTreeMap::new());
+        // The nodes of the oldest gateway that selects a slot's holder.
+        let mut serving = BTreeMap::new();
+        for gateway in policies.iter().flat_map(|&(_, it)| &it.gateways) {
+            let candidates = selections.entry(&gateway.nodes).or_insert_with(|| {
+                let selected = (labels.iter()).filter(|it| gateway.nodes.selects(&it.1, false));
+                Arc::new(selected.map(|it| it.0.to_owned()).collect::<BTreeSet<_>>())
+            });
+            let id = id(gateway);
+            if (incumbents.nodes.get(&id)).is_some_and(|it| candidates.contains(it)) {
+                serving.entry(id).or_insert_with(|| Arc::clone(candidates));
+            }
+        }
         for (name, policy) in policies {
             // Only the stand-in for a rejected manifest has such a name, and its file reports it.
             if !name.starts_with("invalid_") {
@@ -105,20 +127,29 @@ impl Slots {
             }
             let mut slots = Vec::new();
             for gateway in &policy.gateways {
-                let candidates = selections.entry(&gateway.nodes).or_insert_with(|| {
-                    let selected = (labels.iter()).filter(|it| gateway.nodes.selects(&it.1, false));
-                    Arc::new(selected.map(|it| it.0.to_owned()).collect::<BTreeSet<_>>())
-                });
+                let (id, selected) = (id(gateway), &selections[&gateway.nodes]);
                 let floating = match gateway.source {
                     EgressSource::Ip(it) => Some(it).filter(|it| is_in_pool(balancer, *it)),
                     _ => None,
                 };
+                if let Some((ip, service)) =
+                    floating.and_then(|it| incumbents.services.get_key_value(&it))
+                {
+                    this.problems.push(Problem::new(
+                        policy.reference(name),
+                        "spec.egressGateway",
+                        format!("{ip} is the load-balancer IP of Service {service}"),
+                        "traffic that no other gateway of the policy can take is dropped",
+                        "use a free IP, or give the Service another one",
+                    ));
+                    continue;
+                }
                 let slot = Slot {
                     source: gateway.source.clone(),
                     floating,
-                    candidates: Arc::clone(candidates),
+                    candidates: Arc::clone(serving.get(&id).unwrap_or(selected)),
                 };
-                slots.extend(this.add(name, policy, id(gateway), slot));
+                slots.extend(this.add(name, policy, id, slot, selected));
             }
             this.policies.push(SlottedPolicy {
                 name: name.clone(),
@@ -129,8 +160,16 @@ impl Slots {
         this
     }
 
-    /// Adds a slot unless it exists. Returns its ID, or `None` if there is no room.
-    fn add(&mut self, name: &str, policy: &EgressPolicy, id: SlotId, slot: Slot) -> Option<SlotId> {
+    /// Adds a slot unless it exists. Returns its ID, or `None` if there is no room. `selected` are
+    /// the nodes that the policy's gateway selects.
+    fn add(
+        &mut self,
+        name: &str,
+        policy: &EgressPolicy,
+        id: SlotId,
+        slot: Slot,
+        selected: &Arc<BTreeSet<String>>,
+    ) -> Option<SlotId> {
         let problem = |cause: String, effect: &str, fix: &str| {
             Problem::new(
                 policy.reference(name),
@@ -140,22 +179,21 @@ impl Slots {
                 fix,
             )
         };
-        match self.all.get(&id) {
-            Some(known) if known.candidates != slot.candidates => self.problems.push(problem(
+        if self.all.len() >= MAX_SLOTS && !self.all.contains_key(&id) {
+            self.problems.push(problem(
+                format!("the cluster has more than {MAX_SLOTS} different gateways"),
+                "this gateway is not used",
+                "let policies share gateways",
+            ));
+            return None;
+        }
+        let slot = self.all.entry(id).or_insert(slot);
+        if slot.candidates != *selected {
+            self.problems.push(problem(
                 format!("an older gateway selects other nodes for {}", slot.source),
                 "the older gateway's nodes are used",
                 "give all gateways of one egressIP the same nodeSelector",
-            )),
-            Some(_) => {}
-            None if self.all.len() >= MAX_SLOTS => {
-                self.problems.push(problem(
-                    format!("the cluster has more than {MAX_SLOTS} different gateways"),
-                    "this gateway is not used",
-                    "let policies share gateways",
-                ));
-                return None;
-            }
-            None => drop(self.all.insert(id, slot)),
+            ));
         }
         Some(id)
     }

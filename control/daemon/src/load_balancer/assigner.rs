@@ -16,7 +16,8 @@ use viaduct_reconciler::UnderlayAddresses;
 use super::lease_file::LeaseFile;
 use super::reserved::ReservedAddresses;
 use super::{
-    ServiceAddresses, advertised, allocation_requests, ignored, pools, service_ref, subnets,
+    ServiceAddresses, advertised, allocation_requests, ignored, is_in_pool, pools, service_ref,
+    subnets,
 };
 use crate::state::merge::MergeResult;
 
@@ -31,6 +32,8 @@ pub struct AssignedServices {
     by_ip: Vec<(IpAddr, ObjectName)>,
     /// The addresses that must not be allocated from any load-balancer IP pool.
     pub(crate) reserved: BTreeSet<IpAddr>,
+    /// The IPs that egress policies name and may not use, each with the Service that had it first.
+    pub(crate) refused_egress_ips: BTreeMap<IpAddr, ObjectName>,
     /// The subnets of the underlay interface. Empty if the load balancer is off.
     pub(crate) subnets: BTreeSet<IpNet>,
     /// The Services that lack a load-balancer IP, and the reason for each. This list is filled in
@@ -73,6 +76,8 @@ pub struct AddressAssigner {
     /// Maps underlay addresses to node names. The map covers this node and every node to which this
     /// node has a route.
     routed: BTreeMap<IpAddr, String>,
+    /// The egress IPs that a live gateway holds.
+    egress_ips: BTreeSet<IpAddr>,
 }
 
 impl AddressAssigner {
@@ -90,6 +95,13 @@ impl AddressAssigner {
         let peers = advertised::peer_tables(nodes, &config.node.name);
         if peers != self.peers {
             (self.peers, self.inputs) = (peers, None);
+        }
+    }
+
+    /// Updates the egress IPs that a live gateway holds.
+    pub(crate) fn set_egress_ips(&mut self, held: BTreeSet<IpAddr>) {
+        if held != self.egress_ips {
+            (self.egress_ips, self.inputs) = (held, None);
         }
     }
 
@@ -151,6 +163,40 @@ impl AddressAssigner {
         served
     }
 
+    /// Returns the pool IPs that an egress policy names although a Service holds them.
+    ///
+    /// No Service is given an IP that a policy names, so a Service that has one had it first. Only
+    /// a status from another writer breaks that rule, and it loses to a gateway that holds the IP.
+    fn refused_egress_ips(
+        &mut self,
+        config: &Config,
+        cluster: &Cluster,
+    ) -> BTreeMap<IpAddr, ObjectName> {
+        let named = cluster.egress.policies.values().flat_map(|it| it.ips());
+        let named: BTreeSet<_> = named
+            .filter(|it| is_in_pool(config.load_balancer.as_ref(), *it))
+            .collect();
+        if named.is_empty() {
+            return BTreeMap::new();
+        }
+        let holders: BTreeMap<_, _> = if config.uses_manifests() {
+            let file = self.file.get_or_insert_with(|| LeaseFile::open(config));
+            let balanced = cluster
+                .services
+                .iter()
+                .filter(|it| it.1.balancing.is_some());
+            file.ledger.holders(balanced.map(|it| it.0), &self.peers)
+        } else {
+            let services = cluster.services.iter();
+            services
+                .flat_map(|(name, it)| it.balanced.iter().map(move |ip| (*ip, name)))
+                .filter(|(ip, _)| !self.egress_ips.contains(ip))
+                .collect()
+        };
+        let refused = holders.into_iter().filter(|(ip, _)| named.contains(ip));
+        refused.map(|(ip, name)| (ip, name.clone())).collect()
+    }
+
     fn assign(&mut self, config: &Config, cluster: &Cluster) -> AssignedServices {
         let mut problems = ignored::problems(config, &cluster.services);
         let has_claims = |it: &Arc<Service>| !it.balanced.is_empty() || !it.external.is_empty();
@@ -161,12 +207,15 @@ impl AddressAssigner {
                 ..AssignedServices::default()
             };
         }
-        let reserved = ReservedAddresses::new(config, cluster, &self.routed);
+        let refused_egress_ips = self.refused_egress_ips(config, cluster);
+        let mut reserved = ReservedAddresses::new(config, cluster, &self.routed);
+        reserved.release_egress_ips(&refused_egress_ips);
         let (services, claims) = reserved.enforce(config, &cluster.services);
         problems.extend(claims);
         let mut assigned = AssignedServices {
             services,
             reserved: reserved.addresses(),
+            refused_egress_ips,
             problems,
             ..AssignedServices::default()
         };

@@ -67,6 +67,13 @@ impl<'a> ReservedAddresses<'a> {
         }
     }
 
+    /// Releases the egress IPs that Services held before a policy named them.
+    pub(super) fn release_egress_ips(&mut self, held: &BTreeMap<IpAddr, ObjectName>) {
+        self.holders.retain(|address, holder| {
+            !matches!(holder, ReservedBy::Egress(_)) || !held.contains_key(address)
+        });
+    }
+
     /// Returns the reserved addresses that must be left out of the load-balancer IP pools. The pod
     /// prefixes are not included, because no pool overlaps them.
     pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {

@@ -27,6 +27,7 @@ impl Orchestrator {
                 next,
                 merged: &self.state.merged,
                 cluster,
+                assigned: &self.state.assigned,
                 gossip: gossip.as_deref(),
                 has_underlay: self.status.get().underlay_lost.is_none(),
             })

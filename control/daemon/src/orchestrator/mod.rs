@@ -38,7 +38,7 @@ use self::containers::STARTUP_WINDOW;
 pub(crate) use self::containers::{is_interface_gone, since_boot};
 use self::handle::{ChangeReplySender, QueuedChange};
 pub(crate) use self::handle::{ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot};
-use crate::egress::Egress;
+use crate::egress::{Egress, held_ips};
 use crate::gossip::announcer::{GOSSIP_STOPPED, NodeAdvertiser};
 use crate::gossip::peers;
 use crate::state::admission::Admission;
@@ -391,8 +391,15 @@ impl Orchestrator {
     async fn sync_service_addresses(&mut self) {
         let desired = Arc::clone(&self.state.desired);
         let (config, assigner) = (desired.config(), &mut self.compiled.assigner);
-        if let Some((_, nodes)) = &self.gossip {
-            assigner.set_peers(config, &nodes.borrow());
+        {
+            let nodes = self.gossip.as_ref().map(|(_, nodes)| nodes.borrow());
+            if let Some(nodes) = &nodes {
+                assigner.set_peers(config, nodes);
+            }
+            if let Some(state) = &self.state.cluster {
+                let own = self.egress.as_ref().map(Egress::claims);
+                assigner.set_egress_ips(held_ips(own, nodes.as_deref(), &state.cluster));
+            }
         }
         assigner.set_routes(
             config,

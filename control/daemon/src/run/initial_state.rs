@@ -16,7 +16,7 @@ use viaduct_reconciler::{AgentOptions, UnderlayAddresses, has_fallback};
 use crate::bgp::BgpManager;
 use crate::cni;
 use crate::domains::DomainPolicies;
-use crate::egress::{Egress, Sources};
+use crate::egress::{Egress, Sources, held_ips};
 use crate::encryption::{EncryptionManager, PlanInputs};
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
@@ -197,8 +197,12 @@ pub(super) fn initial_compile(
 ) -> ClusterCompiler {
     let mut compiled = ClusterCompiler::default();
     compiled.domains = Some(Arc::clone(domains));
-    if let Some(nodes) = gossip.map(|it| it.handle().nodes()) {
-        (compiled.assigner).set_peers(desired.config(), &nodes.borrow());
+    let nodes = gossip.map(|it| it.handle().nodes().borrow().clone());
+    if let Some(nodes) = &nodes {
+        compiled.assigner.set_peers(desired.config(), nodes);
+    }
+    if let Some(state) = state {
+        (compiled.assigner).set_egress_ips(held_ips(None, nodes.as_ref(), &state.cluster));
     }
     if let Some(slow_path) = &mut options.fallback {
         let (config, own_dns) = (desired.config(), &own_dns.borrow().clone());
@@ -218,6 +222,7 @@ pub(super) fn initial_compile(
 pub(super) fn initial_egress(
     options: &mut AgentOptions,
     egress: Option<&mut Egress>,
+    compiled: &ClusterCompiler,
     desired: &DesiredState,
     merged: &Arc<MergeResult>,
     CachedSources { gossip, state }: CachedSources<'_>,
@@ -229,6 +234,7 @@ pub(super) fn initial_egress(
             next: None,
             merged,
             cluster,
+            assigned: &compiled.assigner.assigned(),
             gossip: nodes.as_ref(),
             has_underlay: true,
         });

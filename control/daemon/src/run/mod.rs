@@ -213,7 +213,14 @@ async fn serve(
     let sources = CachedSources::new(gossip.as_ref(), cluster_state.as_ref());
     let domains = DomainPolicies::new(config, dns.clone());
     let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses, &domains);
-    initial_egress(&mut options, egress.as_mut(), &desired, &merged, sources);
+    initial_egress(
+        &mut options,
+        egress.as_mut(),
+        &compiled,
+        &desired,
+        &merged,
+        sources,
+    );
     // Bind before the pods can use up the file descriptors.
     let socket = unless_full(bind_control_socket(config))?;
     drop(note);
