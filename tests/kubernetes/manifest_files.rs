@@ -1,7 +1,8 @@
 //! Checks that manifest files are read as `kubectl apply` reads them, and that an invalid file
 //! never lifts a pod's isolation.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::path::Path;
 
 use viaduct_kubernetes::ManifestCheck;
@@ -96,6 +97,53 @@ fn pods_stay_isolated_through_invalid_manifests_and_restarts() {
     agent.stop();
     agent.cleanup();
     assert!(!cache.exists());
+}
+
+#[test]
+fn a_file_takes_effect_when_its_writer_closes_it() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (db, other) = (bed.pod(&node, "db", 2), bed.pod(&node, "other", 3));
+    let objects = bed.pod_object(&db, "db") + &bed.pod_object(&other, "other");
+    bed.manifest("pods.yaml", &objects);
+    let directory = bed.manifests();
+    let more = format!(
+        "[kubernetes]\nmanifests = \"{}\"\npolicies = true\n",
+        directory.display()
+    );
+    let setup = AgentSetup {
+        more: &more,
+        ..AgentSetup::default()
+    };
+    let reaches = || other.namespace.ping(&db.v4(), 1, 56) == 1;
+    let unfinished = "rules.yaml: it is still being written";
+    let path = directory.join("rules.yaml");
+
+    // Without an earlier version, the file may hold any policy.
+    let mut writer = File::create(&path).expect("a file");
+    let mut agent = bed.agent_with(&node, &[&db, &other], &[], &setup);
+    assert!(reports(&agent, unfinished) && !reaches());
+    writer.write_all(POLICY.as_bytes()).expect("written");
+    drop(writer);
+    db.namespace.await_ping(&other.v4());
+    wait_for("the report to end", || !reports(&agent, unfinished));
+
+    // The part that is written so far is a valid manifest.
+    let mut writer = File::create(&path).expect("a file");
+    let first = POLICY.replace("db", "cache");
+    writer.write_all(first.as_bytes()).expect("written");
+    wait_for("the writer to be reported", || {
+        assert!(!reaches());
+        reports(&agent, unfinished)
+    });
+    agent.stop();
+    agent.start();
+    db.namespace.await_ping(&other.v4());
+    assert!(!reaches());
+    writer.set_len(0).expect("emptied");
+    drop(writer);
+    wait_for("the empty file to take effect", reaches);
+    wait_for("the report to end", || !reports(&agent, unfinished));
 }
 
 fn check_all(path: &Path, found: &mut Vec<String>) {

@@ -32,7 +32,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "config gossip netlink nftables policy services fib ir encap mounts",
     ),
     ("dns", "kubernetes model ir"),
-    ("kubernetes", "api model ir"),
+    ("kubernetes", "api model ir mounts"),
     ("policy", "model nftables fib ir"),
     ("services", "model nftables fib ir"),
     ("model", "ir"),

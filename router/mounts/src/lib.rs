@@ -1,10 +1,10 @@
 //! Finds mounts of kernel filesystems, and reads and writes network sysctls. Both also work inside
 //! a container. [`find_mounts`] parses the mount table, and the [`sysctl`] module uses that
-//! function.
-#![forbid(unsafe_code)]
+//! function. [`lease`] detects the writers of a file.
 
 use std::path::Path;
 
+pub mod lease;
 pub mod sysctl;
 
 /// Returns the root and the mount point of each mount of type `fs_type`, in mount order.

@@ -6,6 +6,7 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use viaduct_model::cilium::CiliumObjects;
@@ -14,6 +15,7 @@ use viaduct_model::{Cluster, Problem};
 
 use super::cache::{CachedKinds, ManifestCache};
 use super::cluster_ips::{self, Assigned};
+use super::content::{WRITE_TIMEOUT, read_complete};
 use super::endpoint_slices::generate_slices;
 use super::file::{FileContext, ManifestFile, suggests_policy};
 use super::isolation::Isolation;
@@ -26,7 +28,6 @@ use super::text;
 use super::tree::printable;
 use crate::state::ClusterState;
 
-const MAX_FILE_BYTES: u64 = 256 << 20;
 /// The maximum number of directory polls for which the objects of a deleted manifest file stay in
 /// effect while a new file is still being written. The objects are kept because the new file might
 /// be the deleted file under another name.
@@ -82,6 +83,8 @@ pub struct Manifests {
     seen: Option<BTreeMap<String, (PathBuf, Stamp)>>,
     /// The change fingerprint that each file had when it was last read, by file name.
     loaded: BTreeMap<String, Stamp>,
+    /// The files that are still being written, and since when.
+    incomplete: BTreeMap<String, Instant>,
     /// The number of polls for which the objects of deleted files have been kept, in case the files
     /// were only renamed.
     rename_polls: u32,
@@ -118,6 +121,7 @@ impl Manifests {
             files: restored.files,
             seen: None,
             loaded: BTreeMap::new(),
+            incomplete: BTreeMap::new(),
             rename_polls: 0,
             has_history: restored.is_complete && !restored.lacks_kinds,
             lacks_kinds: restored.lacks_kinds,
@@ -130,7 +134,7 @@ impl Manifests {
     }
 
     /// Polls the manifest directory. A modified file is read once it has stayed unchanged between
-    /// two polls. Returns whether [`Self::state`] might have changed.
+    /// two polls, and its writer has closed it. Returns whether [`Self::state`] might have changed.
     pub(crate) fn poll(&mut self) -> bool {
         let mut others = Vec::new();
         let found = list(&self.directory.path, &self.files, &mut others);
@@ -160,6 +164,7 @@ impl Manifests {
             self.files.retain(|it, _| found.contains_key(it));
         }
         self.loaded.retain(|it, _| found.contains_key(it));
+        self.incomplete.retain(|it, _| found.contains_key(it));
         self.seen = Some(found);
         self.has_history = true;
         changed
@@ -182,7 +187,19 @@ impl Manifests {
             egress: *egress_gateways,
             hosts: *host_policies,
         };
-        let reading = read(path).map(|it| reader::read(&text::decode(&it), node, mode));
+        let has_history = self.has_history || (self.files.contains_key(name) && !self.lacks_kinds);
+        let since = self.incomplete.remove(name);
+        let waited = since.map_or(Duration::ZERO, |it| it.elapsed());
+        let content = if let Some(content) = read_complete(path, waited).transpose() {
+            content
+        } else {
+            (self.incomplete).insert(name.to_owned(), since.unwrap_or_else(Instant::now));
+            if has_history && waited < WRITE_TIMEOUT {
+                return false;
+            }
+            Err(io::Error::other("it is still being written"))
+        };
+        let reading = content.map(|it| reader::read(&text::decode(&it), node, mode));
         let is_valid =
             (reading.as_ref()).is_ok_and(|it| it.rejections.is_empty() && it.damage.is_empty());
         let known = self.files.remove(name);
@@ -190,7 +207,7 @@ impl Manifests {
             path: &self.path_of(name),
             name,
             enforces: *policies,
-            has_history: self.has_history || (known.is_some() && !self.lacks_kinds),
+            has_history,
         };
         let inherits = known.is_none() && !is_valid;
         let mut file = known.unwrap_or_default();
@@ -350,16 +367,4 @@ fn list(
         others.push(path);
     }
     Ok(found)
-}
-
-/// Reads a regular file of bounded size.
-pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let metadata = fs::metadata(path)?;
-    if !metadata.is_file() {
-        return Err(io::Error::other("not a regular file"));
-    }
-    if metadata.len() > MAX_FILE_BYTES {
-        return Err(io::Error::other("larger than 256 MiB"));
-    }
-    fs::read(path)
 }

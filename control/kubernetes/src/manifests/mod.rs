@@ -2,7 +2,7 @@
 //!
 //! | Step | Modules |
 //! |---|---|
-//! | Parse | `text`, `yaml`, `tree` |
+//! | Parse | `content`, `text`, `yaml`, `tree` |
 //! | Validate and decode | `reader`, `kinds`, `schema`, `policy_schema`, `fields`, `decode` |
 //! | Fail closed | `file`, `intent`, `isolation`, `cilium`, `cache` |
 //! | Merge | `directory`, `store`, `cluster_ips`, `ip_families`, `endpoint_slices` |
@@ -15,6 +15,7 @@
 mod cache;
 mod cilium;
 mod cluster_ips;
+mod content;
 mod decode;
 mod directory;
 mod endpoint_slices;
@@ -37,7 +38,7 @@ mod yaml;
 
 use viaduct_model::{Cluster, NotEnforced, ObjectRef};
 
-pub(crate) use self::directory::read as read_file;
+pub(crate) use self::content::read as read_file;
 pub use self::directory::{ManifestConsumer, ManifestDirectory, Manifests};
 pub(crate) use self::kinds::is_third_party;
 pub use self::listing::{Inventory, ListedObject};
