@@ -101,6 +101,12 @@ fn path_faults_are_distinguished() {
     await_report(a, "1350 bytes", |it| {
         first_probe(it).is_some_and(|probe| probe.bytes == Some(1350))
     });
+    // A narrow link that sends no ICMP drops only the packets that it may not fragment.
+    let rule = "udp dport 8472 ip frag-off & 0x4000 != 0 meta length > 1420 drop";
+    breaks(rule, [PathState::MtuTooSmall; 2]);
+    await_report(a, "1370 bytes", |it| {
+        first_probe(it).is_some_and(|probe| probe.bytes == Some(1370))
+    });
     // Drop only the kernel's SYN, which has TCP options and an offloaded checksum. The doctor's own
     // SYN has no options.
     breaks(

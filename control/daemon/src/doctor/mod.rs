@@ -2,7 +2,8 @@
 //! on each datapath, and reports problems on and between nodes. It changes nothing.
 //!
 //! The host pings other nodes' overlay addresses. Both the request and the reply pass through the
-//! kernel's VXLAN device, so one full-size echo tests both directions.
+//! kernel's VXLAN device, so one full-size echo tests both directions. A second request has DF set
+//! in its outer header, like the packets of pods.
 
 mod bisect;
 mod checksum_offload;

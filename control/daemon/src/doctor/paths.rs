@@ -21,6 +21,8 @@ pub(super) struct OverlayPath {
     /// The size, in bytes, of the largest IP packet that a pod can send on this path to a remote
     /// node.
     pub(super) pod_mtu: u16,
+    /// Whether pods' packets are routed without the tunnel.
+    pub(super) is_native: bool,
 }
 
 /// Selects the overlay paths to probe, one for each remote node and address family. Also returns
@@ -53,6 +55,7 @@ pub(super) fn overlay_paths(routes: &Routes) -> (Vec<OverlayPath>, usize) {
             vtep,
             vtep_mac,
             pod_mtu,
+            is_native: route.native == Some(true),
         };
         found.entry((prefix.addr().is_ipv6(), node)).or_insert(path);
     }

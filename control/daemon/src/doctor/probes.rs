@@ -10,7 +10,7 @@ use super::bisect::largest_delivered;
 use super::checksum_offload;
 use super::datapaths::DatapathReachability;
 use super::paths::{OverlayPath, SMALL_PACKET_LEN};
-use super::tunnel::{LocalVtep, OutboundTunnelState, probe_outbound};
+use super::tunnel::{LocalVtep, OutboundTunnelState, is_lost_with_df, probe_outbound};
 use crate::util::icmp_echo::{Pinger, TRIES};
 
 /// The result of probing one node from the host.
@@ -91,7 +91,10 @@ fn probe_reachability(path: &OverlayPath, local_vtep: &LocalVtep) -> io::Result<
         });
     };
     // A packet that cannot be sent counts as lost.
-    let arrives = |bytes| matches!(ping_with_retries(path.overlay_address, bytes), Ok(Some(_)));
+    let arrives = |bytes| {
+        matches!(ping_with_retries(path.overlay_address, bytes), Ok(Some(_)))
+            && !is_lost_with_df(path, local_vtep, bytes)
+    };
     if arrives(path.pod_mtu) {
         let wrong =
             checksum_offload::is_broken(path.overlay_address, local_vtep.port).unwrap_or(false);

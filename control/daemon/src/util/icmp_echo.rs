@@ -67,6 +67,12 @@ impl Pinger {
         })
     }
 
+    /// Returns the source address of the requests.
+    pub(crate) fn source(&self) -> io::Result<IpAddr> {
+        let address = self.socket.local_addr()?.as_socket();
+        Ok(address.ok_or(ErrorKind::AddrNotAvailable)?.ip())
+    }
+
     /// Sends an echo request in an IP packet of `bytes` bytes. Returns the round-trip time, or
     /// `None` if no reply arrives.
     ///
