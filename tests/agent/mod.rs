@@ -13,3 +13,4 @@ mod readiness;
 mod reload;
 mod start;
 mod state_recovery;
+mod storage_problems;

@@ -49,7 +49,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("cni", ""),
     ("config", ""),
     ("encap", ""),
-    ("gossip", ""),
+    ("gossip", "mounts"),
     ("ir", ""),
     ("mounts", ""),
     ("benches", "router fib encap"),
@@ -57,8 +57,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("fuzz", "fuzz-parsers reconciler gossip router fib ir encap"),
     (
         "fuzz-parsers",
-        "reconciler api balancer bgp cni config encap ir gossip kubernetes model netlink policy \
-         services",
+        "reconciler api balancer bgp cni config encap ir gossip kubernetes model mounts netlink \
+         policy services",
     ),
 ];
 

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
+use viaduct_mounts::state_files;
 
 use crate::record::{MAX_JUMP, MAX_SECONDS};
 
@@ -98,7 +98,7 @@ fn write_claims(path: &Path, claims: &ClaimTimestamps) -> Result<(), IdentityErr
     for ((vni, prefix), since) in claims {
         let _ = writeln!(text, "{vni} {prefix} {since}");
     }
-    write_atomically(path, text.as_bytes())
+    persist(path, text.as_bytes())
 }
 
 fn claims_file(directory: &Path, node: &str) -> PathBuf {
@@ -226,7 +226,7 @@ impl NodeIdentity {
         let last = last.and_then(|text| text.trim().parse().ok());
         let incarnation = next_incarnation(last, unix_seconds());
         // If this write fails, the next start relies on the clock and on the peers' records.
-        if let Err(error) = write_atomically(&path, format!("{incarnation}\n").as_bytes()) {
+        if let Err(error) = persist(&path, format!("{incarnation}\n").as_bytes()) {
             tracing::warn!("cannot persist this node's incarnation number: {error}");
         }
         Ok(Self { key, incarnation })
@@ -251,19 +251,12 @@ fn next_incarnation(last: Option<u64>, clock: u64) -> u64 {
 pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
-    let new = PathBuf::from(new);
-    let written = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)
-        .and_then(|mut file| {
-            file.write_all(bytes)?;
-            file.sync_all()
-        })
-        .and_then(|()| fs::rename(&new, path));
-    written.map_err(io_error("write", path))
+    state_files::replace(path, Path::new(&new), bytes, 0o600).map_err(io_error("write", path))
+}
+
+/// Like [`write_atomically`], but a failed write is reported in the status, and repeated.
+pub(super) fn persist(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
+    state_files::store(path, bytes, 0o600).map_err(io_error("write", path))
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! Finds mounts of kernel filesystems, and reads and writes network sysctls. Both also work inside
 //! a container. [`find_mounts`] parses the mount table, and the [`sysctl`] module uses that
-//! function. [`lease`] detects the writers of a file.
+//! function. [`lease`] detects the writers of a file, and [`state_files`] tracks failed writes.
 
 use std::path::Path;
 
 pub mod lease;
+pub mod state_files;
 pub mod sysctl;
 
 /// Returns the root and the mount point of each mount of type `fs_type`, in mount order.

@@ -12,8 +12,7 @@ use tokio::time::{sleep, timeout};
 use viaduct_cni::startup::StartupNote;
 use viaduct_config::{Config, KubernetesConfig};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState};
-
-use crate::util::files;
+use viaduct_mounts::state_files;
 
 /// How long startup waits for an API server before it uses the cached CIDRs.
 const TIMEOUT_WITH_CACHE: Duration = Duration::from_secs(3);
@@ -121,10 +120,9 @@ fn read_cache(file: &Path) -> Option<Vec<IpNet>> {
 
 fn write_cache(file: &Path, prefixes: &[IpNet]) {
     let text = format!("{}\n", serde_json::json!(prefixes));
-    let new = files::with_suffix(file, "new");
-    let directory = file.parent().map_or(Ok(()), fs::create_dir_all);
-    if let Err(error) = directory.and_then(|()| files::replace(file, &new, text.as_bytes(), 0o644))
-    {
+    // Without the directory, the write fails and reports it.
+    let _ = file.parent().map(fs::create_dir_all);
+    if let Err(error) = state_files::store(file, text.as_bytes(), 0o644) {
         let file = file.display();
         tracing::warn!("cannot write {file}: {error}; the next start needs an API server");
     }

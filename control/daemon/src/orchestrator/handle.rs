@@ -41,6 +41,8 @@ pub(crate) struct StateSnapshot {
     pub(crate) problem: Option<Arc<str>>,
     /// The error that prevents the checkpoint from being written, if any.
     pub(crate) unsaved: Option<Arc<str>>,
+    /// The errors of the last reload.
+    pub(crate) reload_errors: Arc<[String]>,
 }
 
 /// A request to change this node's pods or routes.

@@ -29,6 +29,7 @@ use viaduct_cni::protocol::AttachmentId;
 use viaduct_gossip::{GossipHandle, GossipNodes, PodsByNode};
 use viaduct_ir::{DnsFallbacks, Policies};
 use viaduct_model::{ObjectName, Objects, Pod, PodSubset};
+use viaduct_mounts::state_files;
 use viaduct_reconciler::sources::{RejectedEntry, Source};
 use viaduct_reconciler::{AgentHandle, StatusHandle};
 
@@ -162,6 +163,7 @@ impl Orchestrator {
             cluster: cluster_state,
             problem: None,
             unsaved: None,
+            reload_errors: Arc::default(),
         };
         let (published, reader) = watch::channel(state.clone());
         let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
@@ -436,6 +438,9 @@ impl Orchestrator {
         self.expire_inherited().await;
         if self.state.unsaved.is_some() {
             self.save();
+        }
+        if !state_files::failures().is_empty() {
+            tokio::task::spawn_blocking(state_files::retry);
         }
         let has_new_nodes = self.refresh_unlisted_nodes();
         let config = self.state.desired.config();

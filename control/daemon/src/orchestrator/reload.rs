@@ -9,29 +9,39 @@ use crate::gossip::announcer::GOSSIP_STOPPED;
 use crate::gossip::trust::load_certificate;
 
 impl Orchestrator {
-    /// Reloads the configuration file, the node's certificate and the gossip keys. Logs any
-    /// failure.
+    /// Reloads the configuration file, the node's certificate and the gossip keys. A failure stays
+    /// in the status until the next reload.
     pub(super) async fn reload(&mut self) {
         let done = match self.state.desired.reloaded() {
             Ok(change) => self.apply_change(change).await,
             Err(error) => Err(error),
         };
-        match done {
-            Ok(()) => tracing::info!("reloaded the configuration"),
-            Err(error) => tracing::error!("cannot reload the configuration: {error:#}"),
+        let is_applied = done.is_ok();
+        let results = [
+            ("the configuration", done),
+            ("the node's certificate", self.renew_certificate().await),
+            ("the gossip keys", self.reload_keys().await),
+        ];
+        let errors = results.into_iter().filter_map(|(what, result)| {
+            let error = result.err()?;
+            Some(format!("cannot reload {what}: {error:#}"))
+        });
+        self.state.reload_errors = errors.collect();
+        self.published.send_replace(self.state.clone());
+        if is_applied {
+            tracing::info!("reloaded the configuration");
         }
-        if let Err(error) = self.renew_certificate().await {
-            tracing::error!("cannot reload the node's certificate: {error:#}");
+        for error in &*self.state.reload_errors {
+            tracing::error!("{error}");
         }
+    }
+
+    async fn reload_keys(&self) -> anyhow::Result<()> {
         if let Some((gossip, _)) = &self.gossip {
-            let keys = match gossip.keys(KeyChange::Reload).await {
-                Some(keys) => keys.map_err(anyhow::Error::from),
-                None => Err(anyhow::anyhow!(GOSSIP_STOPPED)),
-            };
-            if let Err(error) = keys {
-                tracing::error!("cannot reload the gossip keys: {error:#}");
-            }
+            let keys = gossip.keys(KeyChange::Reload).await;
+            keys.context(GOSSIP_STOPPED)??;
         }
+        Ok(())
     }
 
     /// Reloads this node's certificate from its file, and advertises it if it is valid.

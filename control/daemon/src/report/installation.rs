@@ -1,5 +1,5 @@
-//! Reports problems in how Viaduct fits into the node: its container runtime, kube-proxy and the
-//! kind of underlay.
+//! Reports problems in how Viaduct fits into the node: its container runtime, kube-proxy, the
+//! kind of underlay and its files.
 
 use viaduct_model::ObjectName;
 
@@ -7,7 +7,8 @@ use super::ReportView;
 use crate::problem::{NodeProblem, Subject};
 
 pub(super) fn problems(view: &ReportView<'_>) -> impl Iterator<Item = NodeProblem> {
-    kube_proxy(view).into_iter().chain(needs_ethernet(view))
+    let host = kube_proxy(view).into_iter().chain(needs_ethernet(view));
+    host.chain(super::storage::problems(view))
 }
 
 pub(super) fn unused_plugin(view: &ReportView<'_>) -> Option<NodeProblem> {

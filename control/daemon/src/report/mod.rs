@@ -29,6 +29,7 @@ pub(crate) mod route_origins;
 mod routes;
 mod services;
 mod status;
+mod storage;
 mod tables;
 
 use std::sync::Arc;

@@ -1,27 +1,10 @@
 //! Helpers for state files: atomic replacement, moving damaged files aside, and ownership checks.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// Replaces the file at `path` atomically and durably. The data is first written to the temporary
-/// file `new`, which must be in the same directory.
-pub(crate) fn replace(path: &Path, new: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    // The data may be secret, so the file has its mode before it has any.
-    let mut options = File::options();
-    let options = options.write(true).create(true).truncate(true).mode(mode);
-    let mut file = options.open(new)?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(new, path)?;
-    // Sync the directory too, so that the rename survives a crash.
-    path.parent()
-        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-}
+pub(crate) use viaduct_mounts::state_files::replace;
 
 /// Returns `path` with `.suffix` appended.
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

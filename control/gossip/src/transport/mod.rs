@@ -31,7 +31,7 @@ use crate::datagram_error::DatagramError;
 use crate::departure::Departure;
 use crate::engine::{Announcement, Engine, EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
 use crate::identity::{
-    IdentityError, NodeIdentity, raise_claim_timestamps, random, unix_seconds, write_atomically,
+    IdentityError, NodeIdentity, persist, raise_claim_timestamps, random, unix_seconds,
 };
 use crate::keys::{ClusterKeyStatus, KeyChange, KeyError, KeyFile};
 use crate::node::{GossipNodeState, GossipNodes};
@@ -294,7 +294,7 @@ impl Gossip {
         };
         let path = self.cache_path.clone();
         self.persist_task = Some(tokio::task::spawn_blocking(move || {
-            if let Err(error) = write_atomically(&path, &bytes) {
+            if let Err(error) = persist(&path, &bytes) {
                 warn!("cannot cache other nodes' records for the next start: {error}");
             }
         }));

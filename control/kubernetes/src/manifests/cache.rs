@@ -154,6 +154,8 @@ pub(super) struct ManifestCache {
     kinds: CachedKinds,
     /// The names of the manifest files whose cache entry is out of date.
     pub(super) stale: BTreeSet<String>,
+    /// Whether the last write failed.
+    pub(super) is_failing: bool,
 }
 
 impl ManifestCache {
@@ -163,6 +165,7 @@ impl ManifestCache {
             directory,
             kinds,
             stale,
+            is_failing: false,
         }
     }
 
@@ -186,8 +189,12 @@ impl ManifestCache {
     /// Writes the cache entries whose copy on disk is out of date. If writing fails, the agent
     /// ignores the whole cache at its next start.
     pub(super) fn save(&mut self, files: &BTreeMap<String, ManifestFile>, cluster_ips: &Assigned) {
-        match self.write(files, cluster_ips) {
+        let result = self.write(files, cluster_ips);
+        viaduct_mounts::state_files::record(&self.directory, &result);
+        let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
+        match result {
             Ok(()) => self.stale.clear(),
+            Err(_) if was_failing => {}
             Err(error) => {
                 let _ = fs::remove_file(self.directory.join(INDEX));
                 tracing::warn!(

@@ -320,6 +320,13 @@ impl Manifests {
         }
     }
 
+    /// Repeats the last [`Self::save`] if it failed.
+    pub(crate) fn retry_save(&mut self) {
+        if self.cache.as_ref().is_some_and(|it| it.is_failing) {
+            self.save();
+        }
+    }
+
     /// Writes the state that [`Self::state`] last returned to the cache.
     pub fn save(&mut self) {
         if let Some(cache) = self.cache.as_mut().filter(|_| self.has_history) {

@@ -217,6 +217,7 @@ impl CacheFile {
             return;
         }
         let result = self.write(cluster, at, due);
+        viaduct_mounts::state_files::record(&self.file, &result);
         if let (Err(error), false) = (&result, self.failing) {
             tracing::warn!("cannot write the cache of Kubernetes objects: {error}");
         }

@@ -192,6 +192,8 @@ fn poll_manifests(
                 *known = new;
                 changed
             });
+        } else {
+            manifests.retry_save();
         }
     }
 }

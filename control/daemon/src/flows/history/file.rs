@@ -11,9 +11,10 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 use viaduct_api::history::History;
+use viaduct_mounts::state_files::store;
 
 use super::{ConnectionHistory, Record};
-use crate::util::files::{replace, set_aside, with_suffix};
+use crate::util::files::set_aside;
 
 const VERSION: u32 = 1;
 const MINOR_VERSION: u32 = 1;
@@ -93,9 +94,7 @@ impl HistoryFile {
             history.evict(history.records.len().div_ceil(10), now, estimated_size);
         };
         (self.saved_at, history.has_grown) = (now, false);
-        let new = with_suffix(&self.path, "new");
-        if let Err(error) = replace(&self.path, &new, &bytes, 0o600) {
-            let _ = fs::remove_file(new);
+        if let Err(error) = store(&self.path, &bytes, 0o600) {
             history.coverage.unsaved = true;
             if !had_failed {
                 let path = self.path.display();
