@@ -58,6 +58,60 @@ fn networks_are_isolated_and_container_can_join_several() {
     assert_no_container_state(&node);
 }
 
+#[test]
+fn diagnostics_apply_policies_only_to_the_default_network() {
+    let mut bed = Testbed::new();
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+                  metadata: {name: closed, namespace: shop}, spec: {podSelector: {}, \
+                  policyTypes: [Ingress, Egress]}}\n";
+    let object = |name: &str| {
+        format!(
+            "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: shop}}, \
+             spec: {{nodeName: {}}}}}\n",
+            bed.node_name(1)
+        )
+    };
+    bed.manifest(
+        "all.yaml",
+        &[policy, &object("web"), &object("db")].concat(),
+    );
+    let more = format!(
+        "[[networks]]\nname = 'blue'\nvni = 7\npod_prefixes = ['10.99.1.0/24']\n\
+         cluster_prefixes = ['10.99.0.0/16']\n[kubernetes]\nmanifests = '{}'\npolicies = true\n",
+        bed.manifests().display()
+    );
+    let setup = AgentSetup {
+        more: &more,
+        ..AgentSetup::default()
+    };
+    let (_node, agent) = one_agent_with(&mut bed, &setup);
+    let runtime = Runtime::new(&agent);
+    let blue = runtime.with(json!({ "name": "blue", "network": "blue" }));
+    let [web, _db] = ["web", "db"].map(|name| {
+        let inside = bed.namespace(name);
+        let mut container = Container::new(&inside);
+        container.arguments = format!("K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}");
+        runtime.add(&container);
+        container.interface = "net1".into();
+        blue.add(&container);
+        inside
+    });
+    web.await_ping("10.99.1.3");
+    assert_eq!(web.ping("10.244.1.3", 1, 56), 0);
+    for (subnet, passes) in [("10.99.1", true), ("10.244.1", false)] {
+        let (from, to) = (format!("{subnet}.2"), format!("{subnet}.3"));
+        for command in [
+            format!("explain --from {from} --to {to} --dport 80"),
+            format!("policy why {from} {to} 80"),
+            format!("policy why shop/web {to} 80"),
+        ] {
+            let (_, output) = agent.command(&command);
+            assert!(!output.starts_with("error"), "{command}: {output}");
+            assert_eq!(output.starts_with("denied"), !passes, "{command}: {output}");
+        }
+    }
+}
+
 /// Checks that Viaduct's CNI plugin can be chained with other plugins and can delegate IPAM. The
 /// test uses the reference plugins `host-local`, `tuning` and `loopback`.
 #[test]

@@ -32,7 +32,12 @@ pub(crate) fn policy_why_text(reply: &PolicyWhy) -> String {
     } else if reply.may_be_service {
         out += "This agent knows no Services. If the address is one, name a backend pod instead.\n";
     }
-    if reply.from.address == reply.to.address {
+    if let Some(network) = &reply.network {
+        let _ = writeln!(
+            out,
+            "Both ends are in the network {network}. Policies apply only to the default network."
+        );
+    } else if reply.from.address == reply.to.address {
         out += "Traffic from an address to itself is always allowed.\n";
     } else if reply.ends.is_empty() {
         out += "Neither end is a pod that a policy could select.\n";

@@ -32,6 +32,9 @@ pub struct PolicyWhy {
     /// Whether the destination could be a Service, because the agent knows none.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_service: bool,
+    /// The connection's network, unless it is the default one. No policy applies there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
 }
 
 /// The client or the server of an evaluated connection.

@@ -88,7 +88,8 @@ impl ControlHandler {
             Request::Explain(request) => to_json(&self.explain(state, request).await?),
             Request::PolicyWhy(connection) => {
                 let (view, domains) = (policy_view(&state)?, state.domains.as_deref());
-                to_json(&view.explain(&connection, domains, None)?)
+                let secondary = report::explain_secondary(&state.desired, &connection);
+                to_json(&secondary.map_or_else(|| view.explain(&connection, domains, None), Ok)?)
             }
             Request::PolicyCheck(policies) => {
                 let view = policy_view(&state)?;

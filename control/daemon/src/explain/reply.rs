@@ -69,10 +69,14 @@ impl ExplainCase<'_> {
         reply
     }
 
-    /// Evaluates network policies for the packet. Returns `None` if policies are not enforced, or
-    /// if the packet's protocol or ports are unknown.
+    /// Evaluates network policies for the packet. Returns `None` if policies are not enforced in
+    /// its network, or if its protocol or ports are unknown.
     fn policy(&self, mut facts: PacketSummary, query: Option<&ProxiedQuery>) -> Option<PolicyWhy> {
-        let cluster = self.inputs.policy_view?;
+        let default = self.inputs.view.state.desired.config().networks.first()?;
+        let cluster = self
+            .inputs
+            .policy_view
+            .filter(|_| self.network == default.name)?;
         if let Some(server) = query.map(|it| it.server.address) {
             (facts.to, facts.ports) = (server.ip(), Some((0, server.port())));
         }

@@ -51,7 +51,15 @@ impl LocalPodAddresses {
     pub(crate) fn new(desired: &DesiredState, cluster: &Cluster) -> Self {
         let config = desired.config();
         let mut here = BTreeMap::<&PodName, Vec<IpAddr>>::new();
-        for (_, container) in desired.containers() {
+        // Policies apply only to the default network. Another one may use the same addresses.
+        let is_secondary =
+            |name: &String| config.networks.iter().skip(1).any(|it| it.name == *name);
+        let containers = || {
+            let all = desired.containers();
+            all.filter(|(port, _)| !port.network.as_ref().is_some_and(is_secondary))
+                .map(|(_, it)| it)
+        };
+        for container in containers() {
             if let Some(pod) = &container.pod {
                 let addresses = container.attached.addresses.iter();
                 let all = here.entry(pod).or_default();
@@ -72,8 +80,7 @@ impl LocalPodAddresses {
             }
         }
         // An adopted container without a Pod object has lost labels that a policy may select.
-        let adopted = desired.containers().map(|(_, it)| it);
-        for container in adopted.filter(|it| it.adopted && config.uses_manifests()) {
+        for container in containers().filter(|it| it.adopted && config.uses_manifests()) {
             let pod = container.pod.as_ref();
             let mut policies = cluster
                 .policies

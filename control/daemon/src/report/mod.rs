@@ -54,7 +54,7 @@ pub use self::policy_check::check_policies;
 pub(crate) use self::policy_check::check_policies_against_history;
 pub(crate) use self::policy_matrix::matrix;
 pub use self::policy_why::explain_policy;
-pub(crate) use self::policy_why::pods_named;
+pub(crate) use self::policy_why::{explain_secondary, pods_named};
 pub(crate) use self::ports::ports;
 pub use self::rates::{
     AgentSnapshot, DirectionRate, DropRate, NodeRates, PeerRates, PodRates, TrafficRates,

@@ -19,6 +19,8 @@ use viaduct_process::escape;
 use crate::domains::DomainPolicies;
 use crate::ipcache::{NamedDestination, PLACEHOLDERS, names_of, pod_matches};
 use crate::policy::PolicyView;
+use crate::state::desired::DesiredState;
+use crate::state::local_pods::object_name;
 
 /// Evaluates network policies for the connection in `query`, given as `FROM TO PORT`, and explains
 /// the verdict.
@@ -27,6 +29,50 @@ use crate::policy::PolicyView;
 /// Fails if the query is malformed, or names an unknown or ambiguous pod.
 pub fn explain_policy(view: &PolicyView, query: &str) -> anyhow::Result<PolicyWhy> {
     view.explain(query, None, None)
+}
+
+/// Returns the verdict for a connection within a secondary network, or `None` for any other query.
+/// An address that the default network has too counts as the default network's.
+pub(crate) fn explain_secondary(desired: &DesiredState, query: &str) -> Option<PolicyWhy> {
+    let words: Vec<_> = query.split_whitespace().collect();
+    let [from, to, port] = words[..] else {
+        return None;
+    };
+    let networks = &desired.config().networks;
+    let index_of = |address: IpAddr| {
+        let mut all = networks.iter();
+        all.position(|network| (network.cluster_prefixes.iter()).any(|it| it.contains(&address)))
+    };
+    let literal: IpAddr = [to, from].into_iter().find_map(|it| it.parse().ok())?;
+    let index = index_of(literal).filter(|it| *it > 0)?;
+    let is_inside = |it: IpAddr| index_of(it) == Some(index) && it.is_ipv4() == literal.is_ipv4();
+    let peer = |named: &str| {
+        let mut local = desired.containers().flat_map(|(_, container)| {
+            let addresses = container.attached.addresses.iter();
+            addresses.map(|(it, _)| (*it, container.pod.as_ref().map(object_name)))
+        });
+        let (address, pod) = match named.parse::<IpAddr>() {
+            Ok(address) => (local.find(|(it, _)| *it == address)).unwrap_or((address, None)),
+            Err(_) => local.find(|(address, pod)| {
+                is_inside(*address) && pod.as_ref().is_some_and(|it| pod_matches(it, named))
+            })?,
+        };
+        is_inside(address).then(|| PolicyPeer {
+            address: address.to_string(),
+            pod: pod.map(|it| it.to_string()),
+            ..PolicyPeer::default()
+        })
+    };
+    let port = parse_port(port).ok()?;
+    Some(PolicyWhy {
+        from: peer(from)?,
+        to: peer(to)?,
+        protocol: port.map_or("icmp".to_owned(), |(protocol, _)| protocol.to_string()),
+        port: port.map(|(_, port)| port),
+        allowed: true,
+        network: Some(networks[index].name.clone()),
+        ..PolicyWhy::default()
+    })
 }
 
 impl PolicyView {
@@ -127,6 +173,7 @@ impl PolicyView {
                 && name.is_none()
                 && !cluster.name_servers.contains(&connection.to.address)
                 && !cluster.has_services(),
+            network: None,
         })
     }
 
