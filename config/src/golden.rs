@@ -17,7 +17,7 @@ use crate::{Config, raw};
 
 /// The types that a configuration value can have. Each type's name is paired with a sample value
 /// that is valid only for that type.
-const TYPES: [(&str, &str); 7] = [
+const TYPES: [(&str, &str); 8] = [
     ("boolean", "true"),
     ("integer", "1"),
     ("string", "'a'"),
@@ -25,6 +25,7 @@ const TYPES: [(&str, &str); 7] = [
     ("array of strings", "['a']"),
     ("array of tables", "[{}]"),
     ("table of strings", "{ unknown = 'a' }"),
+    ("table of arrays", "{ unknown = ['a'] }"),
 ];
 
 /// Returns the table at `path`. If the path leads to an array of tables, returns the array's first
@@ -170,7 +171,8 @@ fn describe_table(text: &mut String, defaults: &DefaultsProbe, root: &Table, pat
             Some((kind, probe))
         };
         // Serde also reads a table from an array, so a probe for tables comes first.
-        let table = accepts(("table", "{}")).filter(|_| accepts(TYPES[6]).is_none());
+        let is_map = TYPES[6..].iter().any(|it| accepts(*it).is_some());
+        let table = accepts(("table", "{}")).filter(|_| !is_map);
         let found = table.or_else(|| TYPES.into_iter().find_map(accepts));
         match found.unwrap_or_else(|| panic!("add the type of {key} to TYPES")) {
             ("table", probe) => nested.push((key, probe, ["[", "]"])),

@@ -320,6 +320,8 @@ pub(crate) struct Ingress {
     pub(crate) old_annotation_prefix: Option<bool>,
     pub(crate) external_names: Option<bool>,
     pub(crate) default_certificate: Option<Text>,
+    pub(crate) shared_hosts: Option<Spanned<BTreeMap<String, Vec<String>>>>,
+    pub(crate) auth_services: Option<List<String>>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -103,6 +103,10 @@ ingress:
   compatibility: ""
   # Limits the proxy, and its access to Secrets, to these existing namespaces. Empty means all.
   namespaces: []
+  # The namespaces that may use each host, such as {shop.example: [shop, blog]}.
+  sharedHosts: {}
+  # The Services (namespace/name) and CIDRs that any Ingress's auth-url may reach.
+  authServices: []
   # Annotations of the LoadBalancer Service viaduct-ingress.
   serviceAnnotations: {}
   # These six apply to the proxy's pods, like the agent's values below.

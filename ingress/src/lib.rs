@@ -53,11 +53,10 @@ use viaduct_process::access::Access;
 use self::backend::external_name;
 use self::backend::resolver::Resolver;
 pub use self::compile::{CONTROLLER, GATEWAY_CONTROLLER};
-use self::compile::{Compiled, TableCompiler};
+use self::compile::{Claims, Compiled, TableCompiler};
 use self::listeners::{ListenerContext, OpenPorts, bind, listen};
 pub use self::report::check::check;
 use self::report::explain;
-pub use self::report::statuses::statuses;
 use self::table::RoutingTable;
 use self::telemetry::access::AccessLog;
 use self::telemetry::metrics::ProxyMetrics;
@@ -115,6 +114,8 @@ pub struct ProxyOptions {
     pub serves_external_ips: bool,
     /// The directory for buffered request bodies.
     pub spool_directory: PathBuf,
+    /// The file that keeps the owners of hosts and ports, if no API server does.
+    pub owners_file: Option<PathBuf>,
 }
 
 impl ProxyOptions {
@@ -137,6 +138,7 @@ impl ProxyOptions {
             cluster_prefixes: Vec::new(),
             serves_external_ips: true,
             spool_directory: PathBuf::new(),
+            owners_file: None,
         }
     }
 
@@ -187,7 +189,7 @@ pub struct IngressProxy {
     shared: Arc<ProxyShared>,
     compiler: Mutex<TableCompiler>,
     summary: Mutex<CompileSummary>,
-    /// The channel that publishes the Gateway API statuses and Services that are waiting to be
+    /// The channel that publishes the statuses and Services that are waiting to be
     /// written to the API server.
     pending_writes: watch::Sender<GatewayUpdates>,
 }
@@ -222,6 +224,16 @@ impl IngressProxy {
     /// Fails if the access log thread cannot be spawned.
     pub fn new(options: ProxyOptions) -> Result<Self, IngressError> {
         let access = options.log.then(AccessLog::start).transpose();
+        let mut compiler = TableCompiler::default();
+        if let Some(file) = &options.owners_file {
+            compiler.claims = Claims::read(file).unwrap_or_else(|error| {
+                let file = file.display();
+                tracing::warn!(
+                    "cannot read {file}, so the oldest objects own their hosts: {error}"
+                );
+                Claims::default()
+            });
+        }
         Ok(Self {
             shared: Arc::new(ProxyShared {
                 access: access.map_err(IngressError::Log)?,
@@ -231,7 +243,7 @@ impl IngressProxy {
                 metrics: ProxyMetrics::default(),
                 is_stopping: AtomicBool::new(false),
             }),
-            compiler: Mutex::default(),
+            compiler: Mutex::new(compiler),
             summary: Mutex::default(),
             pending_writes: watch::Sender::default(),
         })
@@ -247,7 +259,7 @@ impl IngressProxy {
     }
 
     /// Subscribes to the updates that are waiting to be written to the API server. The updates are
-    /// Gateway API statuses and the Services that are generated for Gateways.
+    /// statuses and the Services that are generated for Gateways.
     pub fn pending_writes(&self) -> watch::Receiver<GatewayUpdates> {
         self.pending_writes.subscribe()
     }
@@ -270,8 +282,8 @@ impl IngressProxy {
         known.problems.iter().map(EventProblem::from).collect()
     }
 
-    /// Keeps the problems of `ExternalName` backends up to date. Requests cannot do that, because
-    /// the proxy that publishes Events may receive none.
+    /// Keeps the problems of `ExternalName` backends and `auth-url` up to date. Requests cannot do
+    /// that, because the proxy that publishes Events may receive none.
     async fn check_external_names(&self) {
         loop {
             let faults = external_name::faults(&self.shared).await;
@@ -312,6 +324,14 @@ impl IngressProxy {
             it.warnings.extend(compile::orphans(cluster));
             self.publish(it);
         });
+        if let Some(file) = &options.owners_file
+            && let Err(error) = compiler.claims.write(file)
+        {
+            tracing::warn!(
+                "cannot save the owners of hosts in {}: {error}",
+                file.display()
+            );
+        }
         self.pending_writes.send_replace(GatewayUpdates {
             objects: Arc::new(output.pending_writes),
             writer_rank: output.writer_rank,

@@ -54,7 +54,7 @@ def wait_for_addresses(kubectl):
     addresses = []
     for _ in range(60):
         status = json.loads(kubectl("get", "ingress", "page", "--output=json"))["status"]
-        addresses = [it["ip"] for it in status.get("loadBalancer", {}).get("ingress", [])]
+        addresses = [it["ip"] for it in status.get("loadBalancer", {}).get("ingress", []) if "ip" in it]
         if addresses:
             break
         time.sleep(0.5)

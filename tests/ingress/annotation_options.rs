@@ -19,13 +19,13 @@ class Service(http.server.BaseHTTPRequestHandler):
         self.send_response(200)
         self.send_header('set-cookie', 'next=' + self.headers['x-auth-request-redirect'])
         self.end_headers()
-server = http.server.HTTPServer(('127.0.0.1', 9001), Service)
+server = http.server.HTTPServer(('0.0.0.0', 9001), Service)
 print('ready', flush=True)
 server.serve_forever()";
 
 #[test]
 fn access_options_apply() {
-    let url = "auth-url=http://127.0.0.1:9001/";
+    let url = "auth-url=http://198.51.100.1:9001/";
     let post = format!("{url} auth-method=POST");
     let sign_in = "auth-signin=https://b/ auth-signin-redirect-param=back";
     let mut site = start(&[

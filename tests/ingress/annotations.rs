@@ -13,6 +13,8 @@ use crate::common::{HTTP, IngressSite, PYTHON, Process, wait_for};
 pub(super) const NGINX: &str = "compatibility = 'ingress-nginx'";
 pub(super) const WEB: &str = "127.0.0.2";
 pub(super) const NEXT: &str = "127.0.0.3";
+/// An address outside the cluster, which is routed to the test's own namespace.
+pub(super) const AUTH_HOST: &str = "198.51.100.1";
 /// A server on port 9001 that approves the token `good`, fails two of three `/flaky` requests,
 /// closes the connection of every other `/reset` request, and never answers the first `/stall`.
 pub(super) const MOCK: &str = "import http.server, itertools
@@ -31,7 +33,7 @@ class Mock(http.server.BaseHTTPRequestHandler):
         self.send_response(next(flaky) if self.path == '/flaky' else by_token)
         self.send_header('x-user', self.headers['x-original-url'])
         self.end_headers()
-server = http.server.HTTPServer(('127.0.0.1', 9001), Mock)
+server = http.server.HTTPServer(('0.0.0.0', 9001), Mock)
 print('ready', flush=True)
 server.serve_forever()";
 
@@ -101,11 +103,13 @@ pub(super) fn start_with(keys: &str, objects: &[String]) -> IngressSite {
         service("both", &[WEB, NEXT]),
     ];
     let objects = services.concat() + &annotated("plain", "") + &objects.concat();
-    site(
+    let site = site(
         &[WEB, NEXT],
         &objects,
         &format!("trusted_proxies = [\"127.0.0.9/32\"]\n{keys}"),
-    )
+    );
+    (site.namespace).run("ip route add local 198.51.100.0/24 dev lo");
+    site
 }
 
 pub(super) fn start_python(site: &mut IngressSite, program: &str) {
@@ -387,16 +391,16 @@ fn basic_authentication_checks_passwords() {
 
 #[test]
 fn an_external_service_approves_requests() {
-    let url = "auth-url=http://127.0.0.1:9001/check";
+    let url = "auth-url=http://198.51.100.1:9001/check";
     let mut site = start(&[
         annotated("a", &format!("{url} auth-response-headers=X-User")),
         annotated("login", &format!("{url} auth-signin=https://$host/start")),
         annotated("snippet", &format!("{url} auth-snippet=x")),
-        annotated("tls", "auth-url=https://127.0.0.2:9443/"),
+        annotated("tls", "auth-url=https://198.51.100.1:9443/"),
     ]);
     expect(&site, &[("tls/", &[], 500, "")]);
     let certificate = site.certificate("auth", "auth");
-    site.serve_https(WEB, &certificate);
+    site.serve_https(AUTH_HOST, &certificate);
     let good = [
         "-H",
         "token: good",

@@ -227,7 +227,7 @@ fn a_snippet_that_does_more_than_change_headers_is_denied() {
 fn header_snippets_pass_no_spoofed_value_and_open_no_path() {
     let snippet = "proxy_set_header X-Admin ''; proxy_set_header A $http_x_user$http_x_client_ip;";
     let edited = |text: String| with_snippet(&text, "configuration", snippet);
-    let auth = "auth-url=http://127.0.0.1:9001/ auth-response-headers=X-User";
+    let auth = "auth-url=http://198.51.100.1:9001/ auth-response-headers=X-User";
     let mut site = start(&[
         edited(annotated("a", auth)),
         edited(annotated_rule("b", ("plain", "/b", "web"), "")),
@@ -268,7 +268,7 @@ fn a_header_snippet_does_not_outrank_an_access_check() {
 
 #[test]
 fn an_auth_snippet_cannot_address_another_host() {
-    let own = annotated("a", "auth-url=http://127.0.0.1/");
+    let own = annotated("a", "auth-url=http://198.51.100.1/");
     let site = start(&[with_snippet(&own, "auth", "proxy_set_header Host plain;")]);
     assert_eq!(server(&site, "a", "/"), 503);
     assert!(has_problem(&site, "cannot change Host"));
@@ -281,7 +281,8 @@ fn another_namespace_cannot_end_a_passthrough() {
         annotated_rule("a", ("a", "/", "tls"), "ssl-passthrough=true"),
         annotated_rule("late", ("a", "/x", "web"), "").replace("shop", "tenant"),
     ];
-    let mut site = start_with(NGINX, &objects);
+    let keys = format!("{NGINX}\nshared_hosts = {{a = ['shop', 'tenant']}}");
+    let mut site = start_with(&keys, &objects);
     assert!(has_problem(&site, "the older Ingress shop/a passes"));
     let certificate = site.certificate("any", "a");
     site.serve_https(NEXT, &certificate);

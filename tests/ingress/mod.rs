@@ -18,6 +18,7 @@ mod orphans;
 mod proxy_protocol;
 mod restart;
 mod slow_clients;
+mod tenants;
 
 use std::fmt::Write as _;
 use std::fs;

@@ -14,7 +14,7 @@ class Portal(http.server.BaseHTTPRequestHandler):
         names = 'x-forwarded-method', 'x-forwarded-host', 'x-real-ip'
         self.send_header('remote-user', ' '.join(str(self.headers[it]) for it in names))
         self.end_headers()
-server = http.server.HTTPServer(('127.0.0.1', 9001), Portal)
+server = http.server.HTTPServer(('0.0.0.0', 9001), Portal)
 print('ready', flush=True)
 server.serve_forever()";
 
@@ -64,7 +64,7 @@ fn snippets_set_and_clear_headers() {
 
 #[test]
 fn the_annotations_of_authelia_and_authentik_work() {
-    let options = "auth-url=http://127.0.0.1:9001/ auth-signin=https://login?rm=$request_method \
+    let options = "auth-url=http://198.51.100.1:9001/ auth-signin=https://login?rm=$request_method \
                    auth-method=GET auth-response-headers=Set-Cookie,Remote-User";
     let snippet = "proxy_set_header X-Forwarded-Method $request_method;
                    proxy_set_header X-Forwarded-Host $http_host;";

@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use serde_json::{Value, json};
 use viaduct_api::finding::Finding;
-use viaduct_config::Config;
+use viaduct_config::{Config, KubernetesConfig};
 use viaduct_daemon::preflight::{check_cluster, check_host, policy_warnings};
 use viaduct_migrate::MigrationOptions;
 use viaduct_process::config::{RuntimeDirArgs, load, load_for_cluster};
@@ -115,6 +115,9 @@ struct CheckReport<'a> {
 fn check(config: &Config, format: FormatArgs) -> anyhow::Result<()> {
     let (mut findings, addresses) = check_host(config)?;
     findings.extend(policy_warnings(config)?);
+    if matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_))) {
+        findings.extend(missing_grants(config)?);
+    }
     let about = format!(
         "underlay {} {}",
         config.underlay.interface,
@@ -122,6 +125,22 @@ fn check(config: &Config, format: FormatArgs) -> anyhow::Result<()> {
     );
     let outcomes = ["the agent would refuse to start", "the agent would start"];
     print_findings(config, findings, outcomes, &about, format)
+}
+
+/// Returns a warning for each host or Service that an Ingress may use only with a grant.
+fn missing_grants(config: &Config) -> anyhow::Result<Vec<Finding>> {
+    if config.ingress.is_none() {
+        return Ok(Vec::new());
+    }
+    let found = viaduct_migrate::missing_grants(&MigrationOptions {
+        path: None,
+        kubeconfig: None,
+        config: Some(config.clone()),
+        assumes_nginx: false,
+        proxy: proxy_path()?,
+    });
+    let unknown = |why| Finding::warning(format!("the Ingresses are not checked: {why:#}"));
+    Ok(found.unwrap_or_else(|why| vec![unknown(why)]))
 }
 
 /// Prints the findings of a configuration check as text or JSON, with errors first. The parameters
@@ -182,7 +201,8 @@ fn addresses_text(addresses: UnderlayAddresses) -> String {
 /// # Errors
 /// Fails if pods would have no network.
 fn check_kubernetes(config: &Config, format: FormatArgs) -> anyhow::Result<()> {
-    let (findings, about) = check_cluster(config)?;
+    let (mut findings, about) = check_cluster(config)?;
+    findings.extend(missing_grants(config)?);
     let outcomes = [
         "pods would have no network",
         "Viaduct can be the cluster's network",

@@ -1,5 +1,7 @@
 //! The keys of `[ingress]` that change how Ingresses are served.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// The controller whose behaviour supplies the defaults of [`IngressBehavior`].
@@ -51,6 +53,11 @@ pub struct IngressBehavior {
     pub external_names: bool,
     /// The TLS Secret for hosts without a certificate of their own, as `namespace/name`.
     pub default_certificate: Option<String>,
+    /// The namespaces that may use a host, by host. `"*"` means all, and the host `""` stands for
+    /// rules without one.
+    pub shared_hosts: BTreeMap<String, Vec<String>>,
+    /// The Services (`namespace/name`), addresses and CIDRs that any Ingress's `auth-url` may reach.
+    pub auth_services: Vec<String>,
 }
 
 impl Default for IngressBehavior {
@@ -72,6 +79,8 @@ impl Default for IngressBehavior {
             old_annotation_prefix: false,
             external_names: false,
             default_certificate: None,
+            shared_hosts: BTreeMap::new(),
+            auth_services: Vec::new(),
         }
     }
 }

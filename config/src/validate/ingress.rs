@@ -1,6 +1,7 @@
 //! Validates the `[ingress]` table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use toml::Spanned;
@@ -115,7 +116,52 @@ fn behavior(
             .unwrap_or(base.old_annotation_prefix),
         external_names: raw.external_names.unwrap_or(base.external_names),
         default_certificate: (raw.default_certificate.as_ref()).map(|it| secret(it, problems)),
+        shared_hosts: (raw.shared_hosts.as_ref())
+            .map_or_else(BTreeMap::new, |it| shared_hosts(it, problems)),
+        auth_services: (raw.auth_services.iter().flat_map(Spanned::get_ref))
+            .map(|it| auth_service(it, problems))
+            .collect(),
     }
+}
+
+fn is_namespace(name: &str) -> bool {
+    is_node_name(name) && !name.contains('.')
+}
+
+fn shared_hosts(
+    raw: &Spanned<BTreeMap<String, Vec<String>>>,
+    problems: &mut ErrorCollector<'_>,
+) -> BTreeMap<String, Vec<String>> {
+    for (host, namespaces) in raw.get_ref() {
+        let mut labels = host.strip_prefix("*.").unwrap_or(host).split('.');
+        if !matches!(&**host, "" | "*") && !labels.all(is_namespace) {
+            let message =
+                format!("{host:?} is not a host in lower case, a wildcard, \"*\" or \"\"");
+            problems.report(&raw.span(), message);
+        }
+        for name in namespaces
+            .iter()
+            .filter(|it| *it != "*" && !is_namespace(it))
+        {
+            let message = format!("{name:?} is neither a namespace name nor \"*\"");
+            problems.report(&raw.span(), message);
+        }
+    }
+    raw.get_ref().clone()
+}
+
+fn auth_service(raw: &Text, problems: &mut ErrorCollector<'_>) -> String {
+    let text = raw.get_ref();
+    let (first, name) = text.split_once('/').unwrap_or((text, ""));
+    if first.parse::<IpAddr>().is_ok() {
+        if first != text {
+            prefix::parse_any(text, &raw.span(), problems);
+        }
+    } else if !is_namespace(first) || !is_namespace(name) {
+        let message = format!("{text:?} is neither a Service, as \"namespace/name\", nor a CIDR");
+        problems.report(&raw.span(), message);
+    }
+    text.clone()
 }
 
 fn hsts(raw: &Text, problems: &mut ErrorCollector<'_>) -> String {
@@ -146,7 +192,7 @@ fn namespaces(raw: Option<&List<String>>, problems: &mut ErrorCollector<'_>) -> 
     let mut names = BTreeSet::new();
     for entry in raw.into_iter().flat_map(Spanned::get_ref) {
         let name = entry.get_ref();
-        if !is_node_name(name) || name.contains('.') {
+        if !is_namespace(name) {
             let message = format!(
                 "{name:?} is not a namespace name: use 1 to 63 lower-case letters, digits and `-`"
             );

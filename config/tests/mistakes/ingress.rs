@@ -22,6 +22,9 @@ fn invalid_values_are_reported() {
         ("hsts = 'true'", "max-age="),
         ("hsts = \"max-age=1\\nA: b\"", "header value"),
         ("default_certificate = 'wildcard'", "namespace/name"),
+        ("shared_hosts = {'A.example' = ['a']}", "not a host"),
+        ("shared_hosts = {'*.example' = ['a/b']}", "namespace name"),
+        ("auth_services = ['login']", "namespace/name"),
     ] {
         let reported = errors(&with(lines)).to_string();
         assert!(reported.contains(why), "{lines}: {reported}");

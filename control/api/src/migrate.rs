@@ -1,5 +1,7 @@
 //! The report of `viaduct check --migrate`, and the part of it that `viaduct-ingress` supplies.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use crate::finding::{Finding, Verdict};
@@ -50,4 +52,15 @@ pub struct IngressCheck {
     pub findings: Vec<(String, Finding)>,
     /// The Gateway API routes that refer to a Gateway that the proxy serves.
     pub attached: Vec<String>,
+    /// The grants that the refused Ingresses need.
+    pub grants: IngressGrants,
+}
+
+/// Missing entries of the keys of `[ingress]` that let a namespace use another's host or Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IngressGrants {
+    /// The owner and the refused namespaces of each host.
+    pub shared_hosts: BTreeMap<String, BTreeSet<String>>,
+    /// The refused Services and addresses of `auth-url` annotations.
+    pub auth_services: BTreeSet<String>,
 }

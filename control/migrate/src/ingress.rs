@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use viaduct_api::finding::Verdict;
-use viaduct_api::migrate::IngressCheck;
+use viaduct_api::migrate::{IngressCheck, IngressGrants};
 use viaduct_config::IngressConfig;
-use viaduct_kubernetes::ListedObject;
+use viaduct_kubernetes::{Inventory, ListedObject};
 use viaduct_model::{GATEWAY_API, GATEWAY_CONTROLLER};
 
 use super::CLASS;
@@ -25,7 +25,8 @@ fn is_web(object: &ListedObject) -> bool {
     group(object) == GATEWAY_API || matches!(&*object.reference.kind, "Ingress" | "IngressClass")
 }
 
-/// Adds the problems that the proxy would report. `config` is `None` if the ingress stays off.
+/// Adds the problems that the proxy would report, and returns the grants that would resolve some.
+/// `config` is `None` if the ingress stays off.
 ///
 /// # Errors
 /// Fails if `proxy` cannot be executed.
@@ -33,14 +34,14 @@ pub(super) fn check(
     verdicts: &mut Verdicts,
     config: Option<&IngressConfig>,
     proxy: &Path,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<IngressGrants> {
     let objects = verdicts.objects();
     let Some(config) = config else {
         for (index, _) in objects.iter().enumerate().filter(|it| is_web(it.1)) {
             verdicts.omit(index);
         }
         verdicts.note("[ingress] is off, so Ingresses and Gateway API objects are not checked");
-        return Ok(());
+        return Ok(IngressGrants::default());
     };
     let (mut backends, mut gateways, mut routes) = (Vec::new(), Vec::new(), Vec::new());
     // Classes are compiled apart, because their Ingresses do not compete for hosts today.
@@ -99,7 +100,7 @@ pub(super) fn check(
         ));
     }
     let own = own_classes();
-    let mut attached = BTreeSet::new();
+    let (mut attached, mut grants) = (BTreeSet::new(), IngressGrants::default());
     let batches = classes.iter().chain([(&CLASS, &gateways)]);
     for (class, batch) in batches.filter(|it| !it.1.is_empty()) {
         let manifest = own.iter().chain(&backends).chain(batch);
@@ -113,7 +114,69 @@ pub(super) fn check(
             verdicts.add_named(&object, finding);
         }
         attached.extend(result.attached);
+        merge_grants(&mut grants, result.grants, config);
     }
+    report_lost_routes(verdicts, routes, &attached);
+    Ok(grants)
+}
+
+/// Adds `more` to `grants`. An entry for a host keeps the namespaces that are configured.
+fn merge_grants(grants: &mut IngressGrants, more: IngressGrants, config: &IngressConfig) {
+    grants.auth_services.extend(more.auth_services);
+    for (host, namespaces) in more.shared_hosts {
+        let configured = config.behavior.shared_hosts.get(&host).cloned();
+        let listed = grants.shared_hosts.entry(host).or_default();
+        listed.extend(configured.into_iter().flatten().chain(namespaces));
+    }
+}
+
+/// Adds `grants` to the chart values.
+pub(super) fn suggest(verdicts: &mut Verdicts, mut grants: IngressGrants, config: &IngressConfig) {
+    if grants == IngressGrants::default() {
+        return;
+    }
+    verdicts.note(
+        "`sharedHosts` and `authServices` let namespaces use each other's hosts and Services; \
+         keep only the entries that you intend",
+    );
+    if !grants.shared_hosts.is_empty() {
+        verdicts.values["ingress"]["sharedHosts"] = json!(grants.shared_hosts);
+    }
+    if !grants.auth_services.is_empty() {
+        (grants.auth_services).extend(config.behavior.auth_services.iter().cloned());
+        verdicts.values["ingress"]["authServices"] = json!(grants.auth_services);
+    }
+}
+
+/// Reduces `inventory` to the Ingresses that Viaduct serves, and the objects that they refer to.
+pub(super) fn keep_own_ingresses(inventory: &mut Inventory) {
+    let mut classes = BTreeSet::from([CLASS.to_owned()]);
+    for it in &inventory.objects {
+        if it.reference.kind == "IngressClass"
+            && it.json["spec"]["controller"] == INGRESS_CONTROLLER
+        {
+            classes.insert(it.reference.name.name.to_string());
+            let annotations = &it.json["metadata"]["annotations"];
+            if annotations["ingressclass.kubernetes.io/is-default-class"] == "true" {
+                classes.insert(class_of(&Value::Null).to_owned());
+            }
+        }
+    }
+    inventory.objects.retain_mut(|it| {
+        let is_own = it.reference.kind == "Ingress" && classes.contains(class_of(&it.json));
+        if is_own && it.json["spec"].is_object() {
+            it.json["spec"]["ingressClassName"] = CLASS.into();
+        }
+        is_own || !is_web(it)
+    });
+}
+
+fn report_lost_routes(
+    verdicts: &mut Verdicts,
+    mut routes: Vec<usize>,
+    attached: &BTreeSet<String>,
+) {
+    let objects = verdicts.objects();
     routes.retain(|it| !attached.contains(&objects[*it].reference.to_string()));
     for index in routes {
         let texts = [
@@ -124,7 +187,6 @@ pub(super) fn check(
         ];
         verdicts.add(index, finding(Verdict::Refused, texts));
     }
-    Ok(())
 }
 
 /// Returns whether `spec.FIELD` of a class names Viaduct's controller, `own`, and reports the class
@@ -163,10 +225,13 @@ fn own_classes() -> [Value; 2] {
 }
 
 /// Returns an accepted object as an API server would store it for Viaduct: in Viaduct's class, with
-/// a UID, and without another controller's status.
+/// a UID, and without another controller's conditions.
 fn adopted(object: &Value, index: usize) -> Value {
     let mut object = object.clone();
-    object["status"] = Value::Null;
+    // An Ingress's status records which namespace has claimed its hosts first.
+    if object["kind"] != "Ingress" {
+        object["status"] = Value::Null;
+    }
     object["metadata"]["uid"] = format!("uid-{index}").into();
     match object["kind"].as_str() {
         Some("Ingress") => object["spec"]["ingressClassName"] = CLASS.into(),

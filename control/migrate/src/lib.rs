@@ -21,6 +21,7 @@ mod verdicts;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, ensure};
+use viaduct_api::finding::Finding;
 use viaduct_api::migrate::MigrationReport;
 use viaduct_config::{Config, KubernetesConfig};
 use viaduct_daemon::preflight::default_kubeconfig;
@@ -81,8 +82,54 @@ pub fn check(options: &MigrationOptions) -> anyhow::Result<MigrationReport> {
         nginx::check(&mut verdicts, planned, options.assumes_nginx).map_err(anyhow::Error::msg)?;
     }
     agent::check(&mut verdicts, config.clone())?;
-    ingress::check(&mut verdicts, config.ingress.as_ref(), &options.proxy)?;
+    let grants = ingress::check(&mut verdicts, config.ingress.as_ref(), &options.proxy)?;
+    if let Some(planned) = &config.ingress {
+        ingress::suggest(&mut verdicts, grants, planned);
+    }
     Ok(verdicts.into_report())
+}
+
+/// Returns a warning for each grant that the Ingresses of Viaduct's own classes lack.
+///
+/// # Errors
+/// Fails if the Ingresses cannot be read, or if the proxy cannot be executed.
+pub fn missing_grants(options: &MigrationOptions) -> anyhow::Result<Vec<Finding>> {
+    let Some(config) = options.config.as_ref().and_then(|it| it.ingress.as_ref()) else {
+        return Ok(Vec::new());
+    };
+    let mut inventory = read(options)?;
+    let unread = inventory
+        .unread
+        .iter()
+        .find(|it| it.starts_with("ingresses "));
+    ensure!(
+        unread.is_none(),
+        "cannot list {}",
+        unread.map_or("", |it| it)
+    );
+    ingress::keep_own_ingresses(&mut inventory);
+    if !inventory
+        .objects
+        .iter()
+        .any(|it| it.reference.kind == "Ingress")
+    {
+        return Ok(Vec::new());
+    }
+    let grants = ingress::check(&mut Verdicts::new(inventory), Some(config), &options.proxy)?;
+    let hosts = grants.shared_hosts.iter().map(|(host, namespaces)| {
+        format!(
+            "Ingresses are refused because namespaces compete for a host. If they should share \
+             it, add {host:?} = {:?} to `shared_hosts` in [ingress]",
+            Vec::from_iter(namespaces)
+        )
+    });
+    let services = grants.auth_services.iter().map(|it| {
+        format!(
+            "an auth-url is refused because it leaves its namespace. If all Ingresses may use \
+             its target, add {it:?} to `auth_services` in [ingress]"
+        )
+    });
+    Ok(hosts.chain(services).map(Finding::warning).collect())
 }
 
 fn read(options: &MigrationOptions) -> anyhow::Result<Inventory> {

@@ -11,11 +11,14 @@ use crate::object::{ObjectName, Objects};
 /// (deploy/ingress.yaml). The Services that are created for Gateways are in the same namespace.
 pub const INGRESS_SERVICE: [&str; 2] = ["viaduct", "viaduct-ingress"];
 
+/// The prefix of the records of host claims in an Ingress's status.
+pub const HOST_CLAIM_PREFIX: &str = "viaduct/HostClaim.";
+
 /// An Ingress, which routes HTTP requests to Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ingress {
-    /// The creation time, in Unix seconds. If two Ingresses conflict, the older one takes
-    /// precedence.
+    /// The creation time, in Unix seconds. If two Ingresses conflict within a host, the older one
+    /// takes precedence.
     pub created: i64,
     /// The object's UID. An object from a manifest file may have none.
     pub uid: Option<String>,
@@ -31,6 +34,8 @@ pub struct Ingress {
     pub certificates: Vec<IngressTls>,
     /// The load-balancer IPs in the status.
     pub addresses: Vec<IpAddr>,
+    /// The texts in the status that start with [`HOST_CLAIM_PREFIX`].
+    pub host_claims: Vec<String>,
 }
 
 /// An Ingress rule: the paths of one host.

@@ -61,8 +61,8 @@ pub use gateway::{
 };
 pub use granted_pod::GrantedPod;
 pub use ingress::{
-    CaBundle, Certificate, HostRule, INGRESS_SERVICE, Ingress, IngressClass, IngressObjects,
-    IngressTls, PathRule, ServicePortRef, Target as WebTarget,
+    CaBundle, Certificate, HOST_CLAIM_PREFIX, HostRule, INGRESS_SERVICE, Ingress, IngressClass,
+    IngressObjects, IngressTls, PathRule, ServicePortRef, Target as WebTarget,
 };
 pub use named_port::NamedPort;
 pub use namespace::Namespace;
@@ -80,8 +80,8 @@ pub use selector::{
     SERVICE_ACCOUNT_KEY, SERVICE_ACCOUNT_LABEL, Selector, SelectorSpec,
 };
 pub use service::{
-    DNS_SERVICE, GATEWAY_GENERATION_ANNOTATION, GATEWAY_NAME_ANNOTATION, LoadBalancerRequest,
-    POOL_ANNOTATION, ProxyProtocol, Service, ServiceDnsTarget, ServicePort,
+    AUTH_CLIENTS_ANNOTATION, DNS_SERVICE, GATEWAY_GENERATION_ANNOTATION, GATEWAY_NAME_ANNOTATION,
+    LoadBalancerRequest, POOL_ANNOTATION, ProxyProtocol, Service, ServiceDnsTarget, ServicePort,
 };
 pub use unsupported_policies::{UNSUPPORTED_KINDS, UnsupportedKind, UnsupportedPolicies};
 pub use viaduct_ir::Protocol;

@@ -26,6 +26,9 @@ pub const DNS_SERVICE: [&str; 2] = ["kube-system", "kube-dns"];
 /// The Service annotation that requests a load-balancer pool by name.
 pub const POOL_ANNOTATION: &str = "viaduct/pool";
 
+/// The Service annotation that lists the other namespaces whose `auth-url` may name the Service.
+pub const AUTH_CLIENTS_ANNOTATION: &str = "viaduct/auth-clients";
+
 /// A Service, reduced to the fields that Viaduct uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -53,6 +56,9 @@ pub struct Service {
     /// The ports of an `ExternalName` Service, which only the ingress proxy uses.
     #[serde(skip)]
     pub external_name_ports: Box<[ServicePort]>,
+    /// The [`AUTH_CLIENTS_ANNOTATION`], which only the ingress proxy uses.
+    #[serde(skip)]
+    pub auth_clients: Option<Box<str>>,
     /// The session affinity timeout, if `sessionAffinity` is `ClientIP`.
     pub affinity: Option<Duration>,
     /// Whether `internalTrafficPolicy` is `Local`: clients in the cluster reach only endpoints on

@@ -55,6 +55,8 @@
   {{- $_ := set $tables "ingress" dict }}
   {{- if not $values.gatewayAPI.enabled }}{{ $_ := set $tables.ingress "gateway_api" false }}{{ end }}
   {{- with $values.ingress.namespaces }}{{ $_ := set $tables.ingress "namespaces" . }}{{ end }}
+  {{- with $values.ingress.sharedHosts }}{{ $_ := set $tables.ingress "shared_hosts" . }}{{ end }}
+  {{- with $values.ingress.authServices }}{{ $_ := set $tables.ingress "auth_services" . }}{{ end }}
   {{- with $values.ingress.compatibility }}{{ $_ := set $tables.ingress "compatibility" . }}{{ end }}
 {{- end }}
 {{- if $values.gossip.enabled }}
@@ -98,6 +100,8 @@
   "bgp.peers" "bgp.peers"
   "bgp.advertisements" "bgp.advertisements"
   "ingress.namespaces" "ingress.namespaces"
+  "ingress.shared_hosts" "ingress.sharedHosts"
+  "ingress.auth_services" "ingress.authServices"
   "ingress.compatibility" "ingress.compatibility"
   "ingress.gateway_api" "gatewayAPI.enabled"
 }}

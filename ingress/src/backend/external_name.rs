@@ -18,7 +18,7 @@ use crate::{ProxyOptions, ProxyShared};
 /// The IPv6 address of EC2's metadata service, which is not link-local.
 const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
-/// The cause and the effect of each faulty name's problem, by `host:port`.
+/// The cause and the effect of each faulty name's problem, by `host:port` or by [`auth_fault_key`].
 pub(crate) type NameFaults = HashMap<String, [&'static str; 2]>;
 
 /// The addresses of all nodes, pods and Services, and those of the proxy itself.
@@ -51,14 +51,22 @@ impl InternalAddresses {
     pub(crate) fn forbids(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         let mut prefixes = successors(Some(IpNet::from(address)), IpNet::supernet);
-        address.is_loopback()
-            || address == EC2_METADATA
-            || !resolver::is_permitted(address)
-            || prefixes.any(|it| self.0.contains(&it))
+        is_local(address) || prefixes.any(|it| self.0.contains(&it))
     }
 }
 
-fn own_addresses() -> impl Iterator<Item = IpAddr> {
+/// Returns whether an address is a loopback, link-local, unspecified or metadata address.
+pub(crate) fn is_local(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    address.is_loopback() || address == EC2_METADATA || !resolver::is_permitted(address)
+}
+
+/// Returns the key of the fault of a namespace's `auth-url` with the `host:port` of `name`.
+pub(crate) fn auth_fault_key(namespace: &str, name: &str) -> String {
+    format!("{namespace} {name}")
+}
+
+pub(super) fn own_addresses() -> impl Iterator<Item = IpAddr> {
     getifaddrs().into_iter().flatten().filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
@@ -66,9 +74,10 @@ fn own_addresses() -> impl Iterator<Item = IpAddr> {
     })
 }
 
-/// Resolves the names of all backends, one at a time, and returns their faults.
+/// Resolves the names of all backends and authentication services, one at a time, and returns their faults.
 pub(crate) async fn faults(shared: &ProxyShared) -> NameFaults {
     const INTERNAL: &str = "resolves to a loopback, link-local, node, pod or Service address";
+    const FOREIGN: &str = "resolves to an address of the proxy, a node or another namespace";
     let names = shared.table.load().external_names.clone();
     let mut faults = NameFaults::new();
     for name in names {
@@ -82,6 +91,20 @@ pub(crate) async fn faults(shared: &ProxyShared) -> NameFaults {
             _ => [INTERNAL, "only its other addresses are used"],
         };
         faults.insert(name, fault);
+    }
+    let names = shared.table.load().auth_names.clone();
+    for (name, namespaces) in names {
+        let found: Vec<_> = lookup_host(&name).await.into_iter().flatten().collect();
+        let reach = &shared.table.load_full().auth_reach;
+        for namespace in namespaces {
+            let refused = found.iter().filter(|it| !reach.permits(&namespace, **it));
+            let effect = match refused.count() {
+                0 => continue,
+                count if count == found.len() => "its requests get 500",
+                _ => "only its other addresses are used",
+            };
+            faults.insert(auth_fault_key(&namespace, &name), [FOREIGN, effect]);
+        }
     }
     faults
 }

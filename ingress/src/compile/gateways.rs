@@ -6,6 +6,7 @@ use std::sync::Arc;
 use viaduct_model::Problem;
 
 use super::attaching::{parent_name, routes};
+use super::claims::ClaimOrder;
 use super::listeners::{GatewayState, ListenerOwner, ListenerState};
 use super::references::{PENDING, ReferenceGrants};
 use super::route_status::RouteOutcome;
@@ -16,7 +17,7 @@ use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes};
 impl<'a> Compilation<'a> {
     /// Compiles all Gateways whose GatewayClass names this controller, and computes their statuses.
     /// Returns the outcome of each of their routes.
-    pub(super) fn gateways(&mut self) -> Vec<RouteOutcome<'a>> {
+    pub(super) fn gateways(&mut self, ports: &mut ClaimOrder) -> Vec<RouteOutcome<'a>> {
         let cluster = self.cluster;
         let all = &cluster.web.gateways;
         let is_ours = |class: &str| {
@@ -47,7 +48,7 @@ impl<'a> Compilation<'a> {
                 self.validate_gateway((name, it), sets, &grants)
             })
             .collect();
-        self.assign_ports(&mut served);
+        self.assign_ports(&mut served, ports);
         let mut by_name = HashMap::new();
         for (index, it) in served.iter().enumerate() {
             by_name.insert((ListenerOwner::Gateway, it.name), index);

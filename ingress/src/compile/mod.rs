@@ -2,6 +2,7 @@
 
 mod attaching;
 mod certificates;
+mod claims;
 mod conditions;
 mod filters;
 mod frontend_tls;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use viaduct_api::migrate::IngressGrants;
 use viaduct_kubernetes::GatewayWriteTarget;
 use viaduct_model::{
     Cluster, EndpointIndex, GATEWAY_API, ObjectName, ObjectRef, Problem, Protocol,
@@ -27,8 +29,8 @@ use viaduct_model::{
 };
 
 use self::certificates::CertificateCache;
+pub(crate) use self::claims::Claims;
 use self::ingresses::RateLimitStates;
-pub(crate) use self::ingresses::is_ours;
 pub(crate) use self::orphans::orphans;
 use self::policies::{BackendTlsCache, BackendTlsPolicies};
 pub use viaduct_model::GATEWAY_CONTROLLER;
@@ -49,6 +51,8 @@ pub(crate) struct Compiled {
     pub(crate) problems: Vec<Problem>,
     /// Problems that do not prevent requests from being served.
     pub(crate) warnings: Vec<Problem>,
+    /// The grants that would resolve the conflicts between namespaces.
+    pub(crate) grants: IngressGrants,
     /// The next time at which a certificate expires or becomes valid. After that time, the reported
     /// problems with certificates are out of date.
     pub(crate) stale_at: Option<Timestamp>,
@@ -72,6 +76,7 @@ pub(crate) struct TableCompiler {
     tls_configs: BackendTlsCache,
     certificates: CertificateCache,
     rate_limits: RateLimitStates,
+    pub(crate) claims: Claims,
     pub(crate) name_faults: NameFaults,
     /// Whether the warnings include the differences from the defaults of ingress-nginx.
     pub(crate) compares_with_nginx: bool,
@@ -155,8 +160,10 @@ impl TableCompiler {
         if options.behavior.external_names {
             compilation.output.table.internal = InternalAddresses::new(cluster, options);
         }
-        compilation.ingresses(&mut self.rate_limits, &mut self.tls_configs);
-        let routes = compilation.gateways();
+        let Claims { hosts, ports } = &mut self.claims;
+        let auth_urls = compilation.ingresses(&mut self.rate_limits, &mut self.tls_configs, hosts);
+        let routes = compilation.gateways(ports);
+        compilation.limit_auth_urls(auth_urls);
         compilation.update_policy_statuses();
         publish(&mut compilation.output);
         for route in routes {
@@ -172,7 +179,7 @@ impl TableCompiler {
 /// Returns this node's position in the order in which the proxies write statuses to the API server.
 /// Among the nodes that run a ready proxy pod, the position is the number of nodes whose name sorts
 /// before `node`.
-pub(crate) fn writer_rank(cluster: &Cluster, service: &ObjectName, node: &str) -> u32 {
+fn writer_rank(cluster: &Cluster, service: &ObjectName, node: &str) -> u32 {
     let slices = cluster.slices.iter();
     let slices = slices
         .filter(|(name, it)| name.namespace == service.namespace && it.service == service.name);

@@ -16,6 +16,7 @@ use viaduct_model::{
 };
 
 use super::Compilation;
+use super::claims::{Claim, ClaimOrder};
 use super::listeners::GatewayState;
 use super::references::Rejection;
 use crate::table::ListenerProtocol;
@@ -75,10 +76,29 @@ fn ports(served: &GatewayState<'_>) -> BTreeSet<u16> {
         .collect()
 }
 
+/// Returns the namespace that was the first to claim each port for a Gateway from a manifest file.
+/// Such a Gateway has no Service that would persist its ports.
+fn port_owners(all: &[GatewayState<'_>], claims: &mut ClaimOrder) -> HashMap<u16, Arc<str>> {
+    let files = all.iter().filter(|it| it.gateway.uid.is_empty());
+    let current = files.flat_map(|served| {
+        ports(served).into_iter().map(|port| Claim {
+            namespace: Arc::clone(&served.name.namespace),
+            name: port.to_string().into(),
+            rank: None,
+        })
+    });
+    claims.update(current.collect());
+    let newest_first = claims.0.iter().rev();
+    newest_first
+        .filter_map(|it| Some((it.name.parse().ok()?, Arc::clone(&it.namespace))))
+        .collect()
+}
+
 impl Compilation<'_> {
     /// Assigns a local port of the proxy to each Gateway listener. Also queues the API writes that
     /// create, update or delete the Services that are generated for the Gateways.
-    pub(super) fn assign_ports(&mut self, all: &mut [GatewayState<'_>]) {
+    pub(super) fn assign_ports(&mut self, all: &mut [GatewayState<'_>], claims: &mut ClaimOrder) {
+        let owners = port_owners(all, claims);
         let mut taken = HashSet::from([self.options.http, self.options.https]);
         let mut known = Vec::new();
         let mut counts = HashMap::<_, usize>::new();
@@ -88,7 +108,10 @@ impl Compilation<'_> {
             let ports = ports(served);
             let mut assigned = match (served.gateway.uid.is_empty(), self.service(served)) {
                 // A Gateway from a manifest file has no Service, so it listens on its own ports.
-                (true, _) => ports.iter().map(|port| (*port, *port)).collect(),
+                (true, _) => (ports.iter())
+                    .filter(|port| owners.get(port) == Some(&served.name.namespace))
+                    .map(|port| (*port, *port))
+                    .collect(),
                 (false, service) => service.map_or_else(BTreeMap::new, |it| targets(&it)),
             };
             assigned.retain(|port, at| ports.contains(port) && taken.insert(*at));

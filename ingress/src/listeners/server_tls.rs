@@ -138,12 +138,7 @@ impl PortAcceptor {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
         match &port.client_certificates {
             Some(it) if it.requirement == Requirement::Valid => configs.verifying(&it.verifier),
-            None if port
-                .client_certificate_hosts
-                .matching(&host)
-                .next()
-                .is_none() =>
-            {
+            None if port.client_certificate_hosts.matching(&host).next() != Some(&true) => {
                 Arc::clone(&configs.https)
             }
             _ => Arc::clone(&configs.mutual_https),

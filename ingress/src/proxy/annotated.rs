@@ -65,7 +65,8 @@ async fn check(
 ) -> Result<Option<Response<Content>>, Failure> {
     let settings = &rule.settings;
     let client = exchange.client_address();
-    if !settings.sources.admits(client) {
+    let has_allowlist = !settings.sources.allowed.is_empty();
+    if !settings.sources.admits(client) || has_allowlist && auth_request::is_foreign(exchange) {
         return Ok(Some(local_response(
             403,
             "this client address is not allowed\n",

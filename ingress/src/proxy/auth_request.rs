@@ -1,5 +1,7 @@
 //! Asks an external service whether a request may pass.
 
+use std::sync::Arc;
+
 use http::header::{SET_COOKIE, WWW_AUTHENTICATE};
 use http::response::Parts;
 use http::uri::{Authority, PathAndQuery};
@@ -12,12 +14,34 @@ use super::headers::{edit_request, of_subrequest};
 use super::response::Content;
 use super::{local_response, subrequest};
 use crate::annotated::external_auth::ExternalAuth;
-use crate::backend::{CONNECT_TIMEOUT, READ_TIMEOUT};
+use crate::backend::{BackendEndpoint, CONNECT_TIMEOUT, READ_TIMEOUT};
 use crate::failure::Failure;
 use crate::upload::discard;
 
 /// The header that marks the proxy's own requests, and its value.
 const SENT_FROM: (&str, &str) = ("x-sent-from", "viaduct-ingress");
+
+/// The header that names the namespace for which the proxy sends an authentication request.
+const SENT_FOR: &str = "x-sent-for";
+
+fn namespace(exchange: &Exchange) -> &str {
+    (exchange.matched.as_ref()).map_or("", |it| it.rule.namespace())
+}
+
+/// Returns whether this is an authentication request that a proxy sends for a namespace which the
+/// matched rule's Service does not admit. Its source address is the proxy's, and proves nothing.
+pub(super) fn is_foreign(exchange: &Exchange) -> bool {
+    let Some(sender) = exchange.head.headers.get(SENT_FOR) else {
+        return false;
+    };
+    let sender = sender.to_str().unwrap_or_default();
+    let table = exchange.session.worker.shared.table.load();
+    let rule = exchange.matched.as_ref();
+    let backend = rule.and_then(|it| it.rule.action.backends.all().next());
+    let service = backend.and_then(|it| it.name.split(':').next());
+    sender != namespace(exchange)
+        && !service.is_some_and(|it| table.auth_reach.permits_service(sender, it))
+}
 
 /// Returns the response that refuses the request, or `None` if the service approves it.
 pub(super) async fn authorize(
@@ -84,7 +108,14 @@ async fn send(
     let target = auth.target.expand(&variables);
     let target = PathAndQuery::try_from(target).map_err(|_| Failure::InvalidRequest)?;
     let resolver = &session.worker.shared.resolver;
-    let backend = resolver.resolve(&authority, auth.is_https).await;
+    let mut backend = resolver.resolve(&authority, auth.is_https).await;
+    {
+        let (table, namespace) = (session.worker.shared.table.load(), namespace(exchange));
+        let permits = |it: &Arc<BackendEndpoint>| table.auth_reach.permits(namespace, it.address);
+        if !backend.endpoints.iter().all(permits) {
+            Arc::make_mut(&mut backend).endpoints.retain(permits);
+        }
+    }
     let response = subrequest::send(session, &backend, (&auth.method, &target), &headers).await?;
     let (head, body) = response.into_parts();
     // Reading the body to its end returns the connection to the pool.
@@ -121,6 +152,7 @@ fn headers(
     edit_request(exchange, &auth.request_headers, &mut headers).ok()?;
     headers.insert("x-original-url", url.try_into().ok()?);
     headers.insert(SENT_FROM.0, HeaderValue::from_static(SENT_FROM.1));
+    headers.insert(SENT_FOR, namespace(exchange).try_into().ok()?);
     if !matches!(auth.method, Method::GET | Method::HEAD) {
         headers.insert("content-length", HeaderValue::from_static("0"));
     }

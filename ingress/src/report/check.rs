@@ -54,6 +54,7 @@ pub fn check(
     });
     IngressCheck {
         findings: findings.collect(),
+        grants: output.grants,
         attached: output.served.iter().map(ToString::to_string).collect(),
     }
 }
@@ -70,7 +71,7 @@ fn kind(target: GatewayWriteTarget) -> Option<&'static str> {
         GatewayWriteTarget::UdpRoute => "UDPRoute",
         GatewayWriteTarget::ListenerSet => "ListenerSet",
         GatewayWriteTarget::BackendTlsPolicy => "BackendTLSPolicy",
-        GatewayWriteTarget::Service => return None,
+        GatewayWriteTarget::Service | GatewayWriteTarget::Ingress => return None,
     })
 }
 

@@ -1,5 +1,4 @@
-//! Reports on the routing configuration, for the CLI and for the status of Ingresses.
+//! Reports on the routing configuration, for the CLI.
 
 pub(crate) mod check;
 pub(crate) mod explain;
-pub(crate) mod statuses;

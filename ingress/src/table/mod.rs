@@ -5,7 +5,7 @@ pub(crate) mod restrictions;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use viaduct_api::ingress::RouteReport;
 use self::action::RuleAction;
 use self::restrictions::{HostTls, RequestOrigin, RequestVerdict};
 use crate::annotated::client_certificates::ClientCertificatePolicy;
+use crate::backend::auth_reach::AuthReach;
 use crate::backend::external_name::InternalAddresses;
 use crate::matching::hosts::HostMap;
 use crate::matching::pattern::{Pattern, ValuePattern};
@@ -33,6 +34,9 @@ pub(crate) struct RoutingTable {
     pub(crate) internal: InternalAddresses,
     /// The `host:port` of each `ExternalName` backend.
     pub(crate) external_names: BTreeSet<String>,
+    pub(crate) auth_reach: AuthReach,
+    /// The `host:port` of each `auth-url` that only DNS can locate, with the namespaces that use it.
+    pub(crate) auth_names: BTreeMap<String, BTreeSet<Arc<str>>>,
 }
 
 /// The protocol, listeners and certificates of one port that the proxy listens on.
@@ -50,10 +54,10 @@ pub(crate) struct ListenPort {
     /// Whether plain HTTP requests are redirected to HTTPS if an Ingress lists their host under
     /// `tls`.
     pub(crate) redirect: bool,
-    /// The hosts that Ingresses list under `tls`, with or without a certificate.
-    pub(crate) tls_hosts: Arc<HostMap<()>>,
-    /// The hosts whose clients are asked for a certificate.
-    pub(crate) client_certificate_hosts: Arc<HostMap<()>>,
+    /// Whether Ingresses list a host under `tls`, with or without a certificate.
+    pub(crate) tls_hosts: Arc<HostMap<bool>>,
+    /// Whether the clients of a host are asked for a certificate.
+    pub(crate) client_certificate_hosts: Arc<HostMap<bool>>,
     /// The policy of a Gateway for the certificates of all clients of the port.
     pub(crate) client_certificates: Option<Arc<ClientCertificatePolicy>>,
     /// The listeners, by host pattern. A request goes only to the listener with the most specific
@@ -97,7 +101,7 @@ pub(crate) struct ListenerRoutes {
 #[derive(Debug, Default)]
 pub(crate) struct VirtualHost {
     /// The host pattern as it is written in the rules, or `None` for any host.
-    host: Option<Box<str>>,
+    pub(crate) host: Option<Box<str>>,
     exact: HashMap<Box<str>, Vec<Arc<RoutingRule>>>,
     /// The prefix rules, keyed by path without its trailing slash.
     prefixes: HashMap<Box<str>, Vec<Arc<RoutingRule>>>,
@@ -253,7 +257,7 @@ impl ListenPort {
         origin: RequestOrigin,
     ) -> RequestVerdict {
         let host = HostTls {
-            is_listed: self.tls_hosts.matching(request_view.host).next().is_some(),
+            is_listed: self.tls_hosts.matching(request_view.host).next() == Some(&true),
             redirect: self.redirect,
         };
         rule.action
@@ -298,7 +302,7 @@ impl ListenPort {
 
 impl RoutingRule {
     /// Returns the namespace of the Ingress that defines this rule.
-    fn namespace(&self) -> &str {
+    pub(crate) fn namespace(&self) -> &str {
         self.source.split('/').next().unwrap_or_default()
     }
 

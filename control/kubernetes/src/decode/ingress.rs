@@ -6,8 +6,8 @@ use k8s_openapi::ByteString;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
 use viaduct_model::{
-    CaBundle, Certificate, Cluster, HostRule, Ingress, IngressClass, IngressTls, ObjectName,
-    Objects, PathRule, ServicePortRef, WebTarget,
+    CaBundle, Certificate, Cluster, HOST_CLAIM_PREFIX, HostRule, Ingress, IngressClass, IngressTls,
+    ObjectName, Objects, PathRule, ServicePortRef, WebTarget,
 };
 
 use super::{StoredKind, cluster_scoped_name, metadata, namespaced_name};
@@ -109,6 +109,13 @@ struct LoadBalancer {
 #[serde(default)]
 struct Address {
     ip: Option<String>,
+    ports: Option<Vec<PortStatus>>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct PortStatus {
+    error: Option<String>,
 }
 
 /// An `IngressClass` in the API's format.
@@ -227,6 +234,10 @@ impl StoredKind for IngressObject {
                 .collect(),
             addresses: (status.iter().flatten())
                 .filter_map(|it| it.ip.as_deref()?.parse().ok())
+                .collect(),
+            host_claims: (status.into_iter().flatten())
+                .flat_map(|it| it.ports.unwrap_or_default())
+                .filter_map(|it| it.error.filter(|text| text.starts_with(HOST_CLAIM_PREFIX)))
                 .collect(),
         }
     }

@@ -22,9 +22,7 @@ pub struct DesiredStatus {
     pub problems: Vec<EventProblem>,
     /// The pending updates of Services' load-balancer statuses.
     pub services: LbStatusUpdates,
-    /// The pending updates of Ingresses' load-balancer statuses.
-    pub ingresses: LbStatusUpdates,
-    /// The pending writes for the Gateway API.
+    /// The pending writes for Ingresses and the Gateway API.
     pub gateways: GatewayUpdates,
 }
 
@@ -70,7 +68,7 @@ pub enum EventReason {
     Object,
 }
 
-/// The pending updates of `status.loadBalancer` for Services or for Ingresses.
+/// The pending updates of `status.loadBalancer` for Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LbStatusUpdates {
     /// The desired load-balancer IPs, by object name. An object is included only if its current
@@ -81,7 +79,7 @@ pub struct LbStatusUpdates {
     pub writer_rank: u32,
 }
 
-/// The kind of object that a Gateway API write targets.
+/// The kind of object that a write of the ingress proxy targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GatewayWriteTarget {
     /// The status of a `GatewayClass`. This kind is cluster-scoped, so the namespace in the
@@ -103,11 +101,13 @@ pub enum GatewayWriteTarget {
     ListenerSet,
     /// The status of a `BackendTLSPolicy`.
     BackendTlsPolicy,
+    /// The status of an Ingress.
+    Ingress,
     /// The entire Service that exposes a Gateway.
     Service,
 }
 
-/// The pending writes of Gateway API statuses and of the Gateways' Services.
+/// The pending writes of Ingress and Gateway API statuses, and of the Gateways' Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayUpdates {
     /// The desired content of each object to write: the status of a Gateway API object, or the

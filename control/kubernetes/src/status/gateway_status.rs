@@ -1,4 +1,4 @@
-//! Writes the statuses of Gateway API objects, and the Services that expose Gateways.
+//! Writes the statuses of Ingresses and Gateway API objects, and the Services that expose Gateways.
 //!
 //! A status is computed from the store. If the live object differs from the stored one, the write
 //! is skipped: the watch delivers the change, and the status is computed again.
@@ -18,7 +18,8 @@ use super::desired::{DesiredStatus, GatewayUpdates, GatewayWriteTarget};
 use super::schedule::{POLL_INTERVAL, WriteSchedule};
 use crate::decode::{
     BackendTlsPolicyObject, GatewayClassObject, GatewayObject, GrpcRouteObject, HttpRouteObject,
-    ListenerSetObject, ServiceObject, StoredKind, TcpRouteObject, TlsRouteObject, UdpRouteObject,
+    IngressObject, ListenerSetObject, ServiceObject, StoredKind, TcpRouteObject, TlsRouteObject,
+    UdpRouteObject,
 };
 use crate::store::ObjectStore;
 
@@ -34,13 +35,14 @@ enum WriteOutcome {
     Changed,
 }
 
-/// Writes the status of Gateway API objects, and the Gateways' Services, to the API server. Every
+/// Performs the pending writes whose target `is_wanted`. Every
 /// node runs this loop, so the nodes take turns to avoid duplicate writes. A node waits longer the
 /// more nodes are ahead of it, and writes only if the change is still needed by then.
 pub(crate) async fn run(
     client: &Client,
     store: &ObjectStore,
     mut desired: watch::Receiver<DesiredStatus>,
+    is_wanted: fn(GatewayWriteTarget) -> bool,
 ) {
     let mut schedule = WriteSchedule::new();
     loop {
@@ -49,14 +51,15 @@ pub(crate) async fn run(
             writer_rank: turn,
         } = desired.borrow_and_update().gateways.clone();
         schedule.update(&objects, turn);
-        for (target, wanted) in schedule.take_due() {
+        let due = schedule.take_due().into_iter();
+        for (target, wanted) in due.filter(|((kind, _), _)| is_wanted(*kind)) {
             match write(client, store, &target, wanted).await {
                 Ok(WriteOutcome::Done) => {}
                 Ok(WriteOutcome::Changed) => schedule.retry(&target),
                 Err(Error::Api(status)) if status.code == 409 => schedule.retry(&target),
                 // `ApiHealth` reports the error.
                 Err(error) => {
-                    tracing::debug!(name = %target.1, "cannot write a Gateway API status or Service: {error}");
+                    tracing::debug!(name = %target.1, "cannot write a status or a Service: {error}");
                 }
             }
         }
@@ -109,6 +112,10 @@ async fn write(
         }
         GatewayWriteTarget::BackendTlsPolicy => {
             let api = Api::<BackendTlsPolicyObject>::namespaced(client, namespace);
+            write_status(&api, store, &name.name, wanted).await
+        }
+        GatewayWriteTarget::Ingress => {
+            let api = Api::<IngressObject>::namespaced(client, namespace);
             write_status(&api, store, &name.name, wanted).await
         }
         GatewayWriteTarget::Service if wanted.is_null() => delete_service(client, name).await,

@@ -32,6 +32,7 @@ use crate::decode::{
 };
 use crate::state::ClusterState;
 use crate::status::desired::DesiredStatus;
+use crate::status::desired::GatewayWriteTarget::Ingress;
 use crate::status::events::EventRecorder;
 use crate::status::node_status::sync_node_status;
 use crate::status::{gateway_status, lb_status};
@@ -199,7 +200,7 @@ async fn run_session(
         () = watcher.all::<NamespaceObject>(None) => {}
         () = watcher.all::<ServiceObject>(None), if services => {}
         () = watcher.all::<SliceObject>(None), if services => {}
-        () = lb_status::run::<ServiceObject>(&client, store, desired.clone()), if services => {}
+        () = lb_status::run(&client, store, desired.clone()), if services => {}
         () = policies, if scope.policies != PolicyUse::Ignore => {}
         () = egress, if scope.egress_gateways => {}
         () = ignored_egress, if !scope.egress_gateways && scope.policies != PolicyUse::Ignore => {}
@@ -294,7 +295,7 @@ async fn watch_web(
                 watcher.within::<ListenerSetObject>(namespaces, None),
                 watcher.within::<UdpRouteObject>(namespaces, None),
                 watcher.within::<GrantObject>(namespaces, None),
-                gateway_status::run(client, store, desired.clone()),
+                gateway_status::run(client, store, desired.clone(), |it| it != Ingress),
             );
         }
     };
@@ -303,7 +304,7 @@ async fn watch_web(
         watcher.within::<IngressObject>(namespaces, None),
         watcher.within::<SecretObject>(namespaces, Some(SECRET_SELECTOR)),
         watcher.within::<BackendTlsPolicyObject>(namespaces, None),
-        lb_status::run::<IngressObject>(client, store, desired.clone()),
+        gateway_status::run(client, store, desired.clone(), |it| it == Ingress),
         gateways,
         config_maps::watch_referenced(watcher, namespaces),
     );

@@ -210,9 +210,10 @@ fn effective(config: &IngressConfig) -> Value {
 }
 
 fn note_differences(verdicts: &mut Verdicts, planned: &Value, translated: &Value) {
-    // ingress-nginx allows ExternalName backends, but they stay an explicit choice here.
+    // ingress-nginx allows ExternalName backends and sharing, but they stay an explicit choice here.
+    let choices = "external_names shared_hosts auth_services";
     let keys = fields(translated)
-        .filter(|(key, value)| planned[key] != **value && *key != "external_names");
+        .filter(|(key, value)| planned[key] != **value && !super::verdicts::lists(choices, key));
     let keys: Vec<_> = keys.map(|it| it.0.as_str()).collect();
     if !keys.is_empty() {
         verdicts.note(format!(

@@ -18,7 +18,7 @@ use viaduct_api::ingress::{
 };
 use viaduct_api::socket::{ControlReply, ControlRequest, ControlSocket};
 use viaduct_config::{Config, IngressConfig, KubernetesConfig};
-use viaduct_ingress::{IngressProxy, ProxyOptions, statuses};
+use viaduct_ingress::{IngressProxy, ProxyOptions};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WebScope};
 use viaduct_model::{INGRESS_SERVICE, ObjectName};
 use viaduct_process::access::{Access, token_problem};
@@ -124,6 +124,10 @@ fn proxy_options(config: &Config, ingress_config: &IngressConfig) -> ProxyOption
             Some(KubernetesConfig::Servers { state, .. }) => state.clone(),
             _ => "/var/tmp".into(),
         },
+        owners_file: matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_))).then(|| {
+            let directory = config.runtime.directory.join(SOCKET_DIRECTORY);
+            directory.join(format!("{}.owners", config.node.name))
+        }),
     }
 }
 
@@ -149,44 +153,21 @@ async fn serve(
             .unwrap_or_else(|error| ControlReply::one(&ErrorReply { error }));
         async move { reply }
     });
-    let status_rx = cluster.clone();
     let end = async { stop.wait().await };
     let served = tokio::select! {
         served = ingress.serve(cluster, end) => served,
         never = control => match never {},
-        never = publish_ingress_statuses(&config.node.name, status_rx, &own) => match never {},
-        never = publish_gateway_statuses(&ingress, &own) => match never {},
+        never = publish_statuses(&ingress, &own) => match never {},
     };
     // Without the socket file, clients see that the proxy is not running.
     let _ = fs::remove_file(&socket);
     Ok(served?)
 }
 
-/// Computes the Ingress status updates on every cluster change, and passes them to the API client.
-async fn publish_ingress_statuses(
-    node: &str,
-    mut cluster: watch::Receiver<ClusterState>,
-    own: &watch::Sender<DesiredStatus>,
-) -> Infallible {
-    let service = service();
-    loop {
-        let state = cluster.borrow_and_update().clone();
-        let ingresses = statuses(&state.cluster, &service, node);
-        own.send_if_modified(|own| {
-            let changed = own.ingresses != ingresses;
-            own.ingresses = ingresses;
-            changed
-        });
-        if cluster.changed().await.is_err() {
-            pending::<()>().await;
-        }
-    }
-}
-
-/// Passes the Gateway API statuses and the Kubernetes Events to the API client whenever the proxy's
+/// Passes the statuses and the Kubernetes Events to the API client whenever the proxy's
 /// `pending_writes` channel is notified. The channel is notified for every new routing table, even
 /// if only the reported problems have changed.
-async fn publish_gateway_statuses(
+async fn publish_statuses(
     ingress: &IngressProxy,
     own: &watch::Sender<DesiredStatus>,
 ) -> Infallible {

@@ -15,6 +15,10 @@ use crate::table::restrictions::DenialScope;
 /// are allowed to remain unenforced.
 pub(super) const ACCEPT: &str = "viaduct/accept-unenforced";
 
+/// The annotation with which the owner of a host shares it. The value is a list of namespaces, or
+/// `*`.
+pub(super) const SHARE: &str = "viaduct/share-hosts";
+
 /// The annotation prefixes that belong to ingress controllers. A prefix that contains `ingress` is
 /// also treated as belonging to a controller, even if the prefix is not listed here.
 const CONTROLLERS: &[&str] = &[
@@ -142,7 +146,7 @@ pub(super) fn classify(key: &str, all: &BTreeMap<String, String>) -> AnnotationM
             .is_none_or(|it| it != "off")
     };
     match (prefix, name) {
-        ("viaduct", _) if key != ACCEPT => AnnotationMeaning::Ignored,
+        ("viaduct", _) if key != ACCEPT && key != SHARE => AnnotationMeaning::Ignored,
         ("kubernetes.io", "ingress.allow-http") if value != "true" => {
             AnnotationMeaning::Restricts(DenialScope::PlainHttp)
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use viaduct_model::{ObjectName, PathRule, Protocol, Service, ServiceDnsTarget, ServicePortRef};
 
-use super::IngressSource;
+use super::source::IngressSource;
 use crate::backend::{BackendProtocol, ServiceBackend};
 use crate::compile::{Compilation, RequiredProtocol};
 use crate::table::action::{RuleAction, TrafficSplit};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use viaduct_model::PathRule;
 
-use super::IngressSource;
 use super::annotations::{AnnotationMeaning, accepted, classify, is_accepted};
 use super::nginx::Outcome;
+use super::source::IngressSource;
 use crate::compile::Compilation;
 use crate::table::action::{RuleAction, TrafficSplit, WeightedBackend};
 use crate::table::restrictions::DenialScope;

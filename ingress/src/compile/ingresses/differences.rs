@@ -3,9 +3,9 @@
 
 use http::{HeaderMap, Method};
 
-use super::IngressSource;
 use super::nginx::{OLD_PREFIX, Outcome};
 use super::paths::{Neighbours, text_of};
+use super::source::IngressSource;
 use crate::compile::Compilation;
 use crate::matching::request::normalize_path;
 use crate::table::{ListenerRoutes, RequestView};

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::IngressSource;
 use super::annotations::{
     ACCEPT, AnnotationMeaning, accepted, classify, is_accepted, is_host_wide,
 };
 use super::nginx::Outcome;
+use super::source::{IngressSource, wildcard_of};
 use crate::annotated::client_certificates::ClientCertificatePolicy;
 use crate::annotated::headers::HeaderEdits;
 use crate::compile::Compilation;
@@ -92,13 +92,30 @@ impl<'a> HostProtections<'a> {
 
     /// Keeps the rules of wider host patterns away from the protected hosts. Returns the hosts
     /// whose clients are asked for a certificate.
-    pub(super) fn isolate(&self, listener: &mut ListenerRoutes) -> HostMap<()> {
+    pub(super) fn isolate(&self, listener: &mut ListenerRoutes) -> HostMap<bool> {
         let mut with_certificates = HostMap::default();
         for ((_, host), protection) in &self.0 {
             listener.site(host.as_deref()).is_isolated = true;
             if protection.client_certificates.is_some() {
-                with_certificates.entry(host.as_deref());
+                *with_certificates.entry(host.as_deref()) = true;
             }
+        }
+        if with_certificates.values().next().is_none() {
+            return with_certificates;
+        }
+        // A wider pattern must not make browsers ask for a certificate at another namespace's host.
+        for site in listener
+            .sites
+            .values()
+            .filter(|it| !it.namespaces.is_empty())
+        {
+            let host = lowercase(site.host.as_deref());
+            let patterns = [host.as_deref().and_then(wildcard_of), host, None];
+            *with_certificates.entry(site.host.as_deref()) = patterns.iter().any(|pattern| {
+                let namespaces = site.namespaces.iter();
+                let mut all = namespaces.filter_map(|it| self.0.get(&(&**it, pattern.clone())));
+                all.any(|it| it.client_certificates.is_some())
+            });
         }
         with_certificates
     }

@@ -2,16 +2,20 @@
 //! share.
 
 mod annotations;
+mod auth_urls;
 mod backends;
 mod canaries;
 mod differences;
 mod host_protections;
 mod nginx;
+mod ownership;
 mod passthrough;
 mod paths;
 mod protections;
 mod redirects;
 mod shared_hosts;
+mod source;
+mod status;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -19,18 +23,23 @@ mod tls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use viaduct_model::{Cluster, Ingress, IngressTls, ObjectName, ObjectRef, PathRule, Problem};
+use viaduct_model::{Cluster, Ingress};
 
+use self::auth_urls::{AuthUrl, auth_urls};
 pub(super) use self::nginx::RateLimitStates;
 use self::nginx::{NginxAnnotations, ParseContext};
+use self::ownership::HostOwners;
 use self::paths::Neighbours;
+use self::source::IngressSource;
+use self::tls::TlsHosts;
+use super::claims::ClaimOrder;
 use super::policies::BackendTlsCache;
 use super::{CONTROLLER, Compilation};
 use crate::matching::hosts::HostMap;
-use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes, ServerCertificate};
+use crate::table::{ListenPort, ListenerProtocol, ListenerRoutes};
 
 /// Returns whether an Ingress belongs to an IngressClass that this controller implements.
-pub(crate) fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
+fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
     let classes = &cluster.web.classes;
     match &ingress.class {
         Some(class) => classes
@@ -41,114 +50,58 @@ pub(crate) fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
     }
 }
 
-/// An Ingress that is being compiled.
-struct IngressSource<'a> {
-    object: ObjectRef,
-    /// The Ingress's name, in the form `namespace/name`.
-    name: Arc<str>,
-    ingress: &'a Ingress,
-    nginx: NginxAnnotations<'a>,
-}
-
-/// The TLS configuration of all Ingresses.
-#[derive(Default)]
-struct TlsHosts {
-    /// The hosts that Ingresses list under `tls`, including the hosts that have no certificate.
-    hosts: HostMap<()>,
-    certificates: HostMap<Option<ServerCertificate>>,
-    /// The `default_certificate` of `[ingress]`.
-    default: Option<ServerCertificate>,
-    /// For each host, the namespaces whose Ingresses list that host under `tls` without a usable
-    /// Secret.
-    without_certificate: HostMap<BTreeSet<Arc<str>>>,
-}
-
-impl<'a> IngressSource<'a> {
-    fn new(name: &ObjectName, ingress: &'a Ingress, nginx: NginxAnnotations<'a>) -> Self {
-        let object = ObjectRef::new("networking.k8s.io/v1", "Ingress", name.clone());
-        Self {
-            object: object.with_uid(ingress.uid.clone()),
-            name: name.to_string().into(),
-            ingress,
-            nginx,
-        }
-    }
-
-    fn problem(
-        &self,
-        field: impl Into<String>,
-        cause: impl Into<String>,
-        effect: impl Into<String>,
-        fix: impl Into<String>,
-    ) -> Problem {
-        Problem::new(self.object.clone(), field, cause, effect, fix)
-    }
-
-    /// Returns the hosts of the Ingress's rules. `None` stands for any host, and is the only item
-    /// if the Ingress has no rules.
-    fn hosts(&self) -> BTreeSet<Option<&'a str>> {
-        let rules = self.ingress.rules.iter();
-        let mut hosts: BTreeSet<_> = rules.map(|it| it.host.as_deref()).collect();
-        if hosts.is_empty() {
-            hosts.insert(None);
-        }
-        hosts
-    }
-
-    /// Returns the paths of the Ingress's rules, each after its field and its host.
-    fn paths(&self) -> impl Iterator<Item = (String, Option<&'a str>, &'a PathRule)> + use<'a> {
-        self.ingress.rules.iter().enumerate().flat_map(|(i, rule)| {
-            rule.paths.iter().enumerate().map(move |(j, path)| {
-                (
-                    format!("spec.rules[{i}].http.paths[{j}]"),
-                    rule.host.as_deref(),
-                    path,
-                )
-            })
-        })
-    }
-
-    /// Returns the hosts of a `tls` entry. If the entry lists none, returns the hosts of the
-    /// Ingress's rules.
-    fn hosts_of(&self, entry: &'a IngressTls) -> BTreeSet<Option<&'a str>> {
-        if entry.hosts.is_empty() {
-            return self.hosts();
-        }
-        entry.hosts.iter().map(|it| Some(it.as_str())).collect()
-    }
-
-    fn wants_tls_for_any_host(&self) -> bool {
-        let mut entries = self.ingress.certificates.iter();
-        entries.any(|it| it.hosts.is_empty()) && self.hosts().contains(&None)
-    }
+/// Returns the hosts whose requests stay within the namespace of `source`: those of its rules, and
+/// those of its `tls` entries, unless only other namespaces have rules for them.
+fn own_hosts<'a>(
+    source: &IngressSource<'a>,
+    with_rules: &BTreeMap<String, BTreeSet<&Arc<str>>>,
+) -> BTreeSet<&'a str> {
+    let only_tls = source.ingress.certificates.iter().flat_map(|it| &it.hosts);
+    let only_tls = only_tls.map(String::as_str).filter(|it| {
+        let namespaces = with_rules.get(&it.to_ascii_lowercase());
+        !source.refused.contains(&Some(*it))
+            && namespaces.is_none_or(|all| all.contains(&source.object.name.namespace))
+    });
+    let named = source.hosts().into_iter().flatten();
+    named.chain(only_tls).collect()
 }
 
 impl Compilation<'_> {
-    /// Adds the HTTP and HTTPS ports that serve Ingresses to the routing table.
+    /// Adds the HTTP and HTTPS ports that serve Ingresses to the routing table. Returns the
+    /// destinations of their authentication requests.
     pub(super) fn ingresses(
         &mut self,
         rate_limits: &mut RateLimitStates,
         tls_configs: &mut BackendTlsCache,
-    ) {
-        let cluster = self.cluster;
+        claims: &mut ClaimOrder,
+    ) -> Vec<AuthUrl> {
+        let (cluster, options) = (self.cluster, self.options);
         let ours = cluster.web.ingresses.iter();
         let mut ours: Vec<_> = ours.filter(|(_, it)| is_ours(cluster, it)).collect();
-        // The first Ingress wins a conflict.
+        // The first Ingress wins a conflict within a host.
         ours.sort_by_cached_key(|(name, it)| {
             (annotations::is_canary(&it.annotations), it.created, *name)
         });
         rate_limits.retain(|name, _| cluster.web.ingresses.contains_key(name));
         let mut context = ParseContext {
             cluster,
-            behavior: &self.options.behavior,
+            behavior: &options.behavior,
+            has_defaults: nginx::has_defaults(&options.behavior),
             rate_limits,
             tls_configs,
         };
         let sources = ours.into_iter().map(|(name, it)| {
             IngressSource::new(name, it, NginxAnnotations::parse(&mut context, name, it))
         });
-        let (canaries, mut sources): (Vec<_>, Vec<_>) =
-            sources.partition(|it| it.nginx.canary.is_some());
+        let mut sources: Vec<_> = sources.collect();
+        let owners = HostOwners::new(&mut sources, &options.behavior.shared_hosts, claims);
+        for source in &mut sources {
+            self.refuse_foreign_hosts(source, &owners);
+        }
+        self.update_ingress_statuses(&sources, &owners);
+        let (canaries, mut sources): (Vec<_>, Vec<_>) = sources
+            .into_iter()
+            .partition(|it| it.nginx.canary.is_some());
         self.deny_passthrough_conflicts(&mut sources, &canaries);
         let mut neighbours = Neighbours::new(&sources, &canaries);
         let (mut tls, mut listener) = (TlsHosts::default(), ListenerRoutes::default());
@@ -156,6 +109,7 @@ impl Compilation<'_> {
         for source in sources.iter().chain(&canaries) {
             self.add_tls(source, &mut tls);
         }
+        self.apply_wide_tls(&owners, &mut tls);
         let mut with_rules = BTreeMap::<_, BTreeSet<_>>::new();
         for source in &sources {
             for host in source.hosts().into_iter().flatten() {
@@ -165,15 +119,7 @@ impl Compilation<'_> {
         }
         let mut all_restrictions = Vec::new();
         for source in &sources {
-            // An Ingress also owns the hosts of its `tls` entries, unless only other namespaces
-            // have rules for them.
-            let only_tls = source.ingress.certificates.iter().flat_map(|it| &it.hosts);
-            let only_tls = only_tls.filter(|it| {
-                let namespaces = with_rules.get(&it.to_ascii_lowercase());
-                namespaces.is_none_or(|all| all.contains(&source.object.name.namespace))
-            });
-            let named = source.hosts().into_iter().flatten();
-            let hosts: BTreeSet<_> = named.chain(only_tls.map(String::as_str)).collect();
+            let hosts = own_hosts(source, &with_rules);
             for host in &hosts {
                 let namespace = Arc::clone(&source.object.name.namespace);
                 listener.site(Some(host)).namespaces.insert(namespace);
@@ -197,7 +143,7 @@ impl Compilation<'_> {
                 &mut listener,
             );
         }
-        self.add_www_redirects(&sources, &mut tls, &mut listener);
+        self.add_www_redirects(&sources, &owners, &mut tls, &mut listener);
         let client_certificate_hosts = Arc::new(neighbours.protections.isolate(&mut listener));
         for source in &sources {
             self.report_differences(source, &neighbours, &listener);
@@ -208,13 +154,36 @@ impl Compilation<'_> {
         self.report_canaries(&canaries, &neighbours.canaries);
         (self.output.served).extend(canaries.iter().map(|it| Arc::clone(&it.name)));
         self.add_ingress_ports(listener, tls, &client_certificate_hosts);
+        sources.iter().flat_map(auth_urls).collect()
+    }
+
+    fn update_ingress_statuses(&mut self, sources: &[IngressSource<'_>], owners: &HostOwners<'_>) {
+        let (cluster, addresses) = (self.cluster, self.proxy_addresses());
+        for source in sources {
+            let name = &source.object.name;
+            // An object from a manifest file has no UID, and no status to write.
+            let claims = source.claims.iter().filter(|_| source.object.uid.is_some());
+            let records: Vec<_> = claims
+                .filter_map(|it| Some(status::record(it, owners.rank(it, &name.namespace)?)))
+                .collect();
+            self.update_ingress_status((name, source.ingress), &addresses, &records);
+        }
+        // An Ingress that leaves for another class gives up its claims.
+        let mut classes = cluster.web.classes.values();
+        if classes.any(|it| it.controller == CONTROLLER) {
+            for (name, it) in &cluster.web.ingresses {
+                if !it.host_claims.is_empty() && !is_ours(cluster, it) {
+                    self.update_ingress_status((name, it), &[], &[]);
+                }
+            }
+        }
     }
 
     fn add_ingress_ports(
         &mut self,
         listener: ListenerRoutes,
         tls: TlsHosts,
-        client_certificate_hosts: &Arc<HostMap<()>>,
+        client_certificate_hosts: &Arc<HostMap<bool>>,
     ) {
         let has_streams = listener.sites.values().any(|it| it.passthrough.is_some());
         let mut listeners = HostMap::default();

@@ -7,11 +7,11 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::IngressSource;
 use super::annotations::is_host_wide;
 use super::host_protections::is_solver;
 use super::nginx::Outcome;
 use super::paths::text_of;
+use super::source::IngressSource;
 use crate::compile::Compilation;
 use crate::table::restrictions::DenialScope;
 use crate::table::{RoutingRule, VirtualHost};

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use viaduct_model::PathRule;
 
+use super::annotations;
 use super::canaries::Canaries;
 use super::host_protections::HostProtections;
-use super::{IngressSource, annotations};
+use super::source::IngressSource;
 use crate::annotated::template::{Template, escape};
 use crate::compile::Compilation;
 use crate::matching::pattern::Pattern;
@@ -291,7 +292,7 @@ impl Compilation<'_> {
             let slot = &mut to.site(Some(host)).default;
             claim(slot, &[Some(host)], &format!("{host:?}"));
         }
-        if hosts.is_empty() || to.default.is_none() {
+        if source.refused.is_empty() && (hosts.is_empty() || to.default.is_none()) {
             // An unknown host must not give access to the backend of a protected one.
             let named = hosts.iter().copied().map(Some);
             let like: Vec<_> = [None].into_iter().chain(named).collect();

@@ -13,7 +13,8 @@ use viaduct_model::Problem;
 use super::annotations::{ACCEPT, AnnotationMeaning, accepted, classify, is_accepted};
 use super::differences::is_ignored_by_nginx;
 use super::nginx::{OLD_PREFIX, Outcome};
-use super::{IngressSource, TlsHosts};
+use super::source::IngressSource;
+use super::tls::TlsHosts;
 use crate::compile::Compilation;
 use crate::table::restrictions::{DenialScope, HostTls, Restrictions};
 
@@ -35,7 +36,7 @@ impl Compilation<'_> {
         };
         let is_listed = |host: Option<&str>| {
             let host = host.unwrap_or_default().to_ascii_lowercase();
-            tls.hosts.matching(&host).next().is_some()
+            tls.is_listed(&host)
         };
         let listed: BTreeSet<bool> = source.hosts().into_iter().map(is_listed).collect();
         let redirect = self.options.redirect;

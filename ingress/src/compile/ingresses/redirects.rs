@@ -5,8 +5,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::host_protections::{HostProtections, is_solver};
+use super::ownership::HostOwners;
 use super::paths::new_action;
-use super::{IngressSource, TlsHosts};
+use super::source::{IngressSource, www_alias};
+use super::tls::TlsHosts;
 use crate::annotated::template::Template;
 use crate::compile::Compilation;
 use crate::table::action::RuleAction;
@@ -33,7 +35,8 @@ impl Compilation<'_> {
     ) {
         let rules = source.ingress.rules.iter();
         let bare = rules.filter(|it| it.paths.is_empty() && source.nginx.redirect.is_some());
-        for host in bare.filter_map(|it| it.host.as_deref()) {
+        let hosts = bare.filter_map(|it| it.host.as_deref());
+        for host in hosts.filter(|it| !source.refused.contains(&Some(*it))) {
             let mut action = new_action(source, "", restrictions);
             self.protect_for_host(protections, (source, Some(host)), &mut action);
             (to.site(Some(host)).default).get_or_insert_with(|| new_rule(source, action));
@@ -44,6 +47,7 @@ impl Compilation<'_> {
     pub(super) fn add_www_redirects(
         &mut self,
         sources: &[IngressSource<'_>],
+        owners: &HostOwners<'_>,
         tls: &mut TlsHosts,
         to: &mut ListenerRoutes,
     ) {
@@ -57,11 +61,9 @@ impl Compilation<'_> {
         for source in sources.iter().filter(|it| it.nginx.redirects_www) {
             let hosts = source.hosts().into_iter().flatten();
             for host in hosts.map(str::to_ascii_lowercase) {
-                let bare = host.strip_prefix("www.");
-                let from = bare.map_or_else(|| format!("www.{host}"), str::to_owned);
-                if !host.contains('*')
+                if let Some(from) = www_alias(&host)
                     && !served.contains(&from)
-                    && let Err(cause) = add_www_redirect(source, (&from, &host), tls, to)
+                    && let Err(cause) = add_www_redirect(source, (&from, &host), owners, tls, to)
                 {
                     let key = "nginx.ingress.kubernetes.io/from-to-www-redirect";
                     self.report_ignored(source, key, &cause);
@@ -74,12 +76,12 @@ impl Compilation<'_> {
 fn add_www_redirect(
     source: &IngressSource<'_>,
     (from, host): (&str, &str),
+    owners: &HostOwners<'_>,
     tls: &mut TlsHosts,
     to: &mut ListenerRoutes,
 ) -> Result<(), String> {
     let namespace = &source.object.name.namespace;
-    let owners = to.sites.matching(from).next().map(|it| &it.namespaces);
-    if owners.is_some_and(|it| !it.is_empty() && !it.contains(namespace)) {
+    if !owners.permits(from, namespace) {
         return Err(format!("{from:?} belongs to another namespace"));
     }
     let location = Template::parse(&format!("$scheme://{host}$request_uri"))?;
@@ -88,13 +90,11 @@ fn add_www_redirect(
     let site = to.site(Some(from));
     site.namespaces.insert(Arc::clone(namespace));
     site.add(new_rule(source, action));
-    let certificate = tls.certificates.matching(host).next().cloned().flatten();
-    if let Some(certificate) = certificate
+    if let Some(certificate) = tls.certificate(host).cloned()
+        && !tls.certified.contains(from)
         && certificate.leaf.as_ref().is_some_and(|it| it.covers(from))
     {
-        tls.certificates
-            .entry(Some(from))
-            .get_or_insert(certificate);
+        *tls.certificates.entry(Some(from)) = Some(certificate);
     }
     Ok(())
 }

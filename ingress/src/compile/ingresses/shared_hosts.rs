@@ -1,6 +1,7 @@
 //! Reports the `tls` entries that affect the Ingresses of another namespace.
 
-use super::{IngressSource, TlsHosts};
+use super::source::IngressSource;
+use super::tls::TlsHosts;
 use crate::compile::Compilation;
 use crate::table::ListenerRoutes;
 
@@ -13,8 +14,8 @@ impl Compilation<'_> {
         for host in source.hosts().into_iter().flatten() {
             let mut listing = tls.without_certificate.matching(host);
             let is_own = listing.any(|it| it.contains(namespace));
-            if is_own || !self.options.redirect || tls.certificates.matching(host).next().is_some()
-            {
+            let is_broken = tls.is_listed(host) && tls.certificate(host).is_none();
+            if is_own || !self.options.redirect || !is_broken {
                 continue;
             }
             if let Some(other) = tls.without_certificate.matching(host).flatten().next() {

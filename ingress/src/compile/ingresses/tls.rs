@@ -1,13 +1,70 @@
 //! Compiles `spec.tls` of Ingresses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::mem;
 use std::sync::Arc;
 
 use viaduct_model::{IngressTls, ObjectName, ObjectRef, Problem};
 
-use super::{IngressSource, TlsHosts};
+use super::annotations::SHARE;
+use super::ownership::HostOwners;
+use super::source::{IngressSource, is_wide, name_of, wildcard_of};
 use crate::compile::Compilation;
+use crate::matching::hosts::HostMap;
 use crate::table::ServerCertificate;
+
+/// The TLS configuration of all Ingresses.
+#[derive(Default)]
+pub(super) struct TlsHosts {
+    /// Whether Ingresses list a host under `tls`, with or without a certificate.
+    pub(super) hosts: HostMap<bool>,
+    pub(super) certificates: HostMap<Option<ServerCertificate>>,
+    /// The exact hosts that have a certificate from an entry of their own.
+    pub(super) certified: HashSet<String>,
+    /// The `default_certificate` of `[ingress]`.
+    default: Option<ServerCertificate>,
+    /// For each host, the namespaces whose Ingresses list that host under `tls` without a usable
+    /// Secret.
+    pub(super) without_certificate: HostMap<BTreeSet<Arc<str>>>,
+    /// The entries for wildcards and for any host, by name and namespace.
+    wide: BTreeMap<String, BTreeMap<Arc<str>, WideEntry>>,
+}
+
+/// A namespace's `tls` entry for a wildcard or for any host.
+struct WideEntry {
+    object: ObjectRef,
+    certificate: Option<ServerCertificate>,
+    /// The position of a wildcard's claim.
+    position: Option<usize>,
+}
+
+impl TlsHosts {
+    pub(super) fn is_listed(&self, host: &str) -> bool {
+        self.hosts.matching(host).next() == Some(&true)
+    }
+
+    pub(super) fn certificate(&self, host: &str) -> Option<&ServerCertificate> {
+        self.certificates.matching(host).next()?.as_ref()
+    }
+
+    /// Lists `host`, and returns the place of its certificate.
+    fn list(&mut self, host: Option<&str>, object: &ObjectRef) -> &mut Option<ServerCertificate> {
+        let name = name_of(host);
+        if !is_wide(&name) {
+            *self.hosts.entry(host) = true;
+            self.certified.insert(name);
+            return self.certificates.entry(host);
+        }
+        let entries = self.wide.entry(name).or_default();
+        let entry = entries.entry(Arc::clone(&object.name.namespace));
+        let entry = entry.or_insert_with(|| WideEntry {
+            object: object.clone(),
+            certificate: self.default.clone().filter(|_| host.is_none()),
+            position: None,
+        });
+        &mut entry.certificate
+    }
+}
 
 impl Compilation<'_> {
     /// Makes the `default_certificate` that of all hosts without their own.
@@ -41,11 +98,16 @@ impl Compilation<'_> {
             let field = format!("spec.tls[{index}]");
             let hosts = source.hosts_of(entry);
             // A host needs TLS whether or not its Secret is usable.
-            for host in hosts.iter().filter(|it| it.is_some()) {
-                tls.hosts.entry(*host);
+            for host in hosts.iter().flatten() {
+                if is_wide(host) {
+                    tls.list(Some(host), &source.object);
+                } else {
+                    *tls.hosts.entry(Some(host)) = true;
+                }
             }
-            // The backend has the certificate.
-            if source.nginx.passthrough.is_some() && hosts.is_subset(&source.hosts()) {
+            // With passthrough, the backend has the certificate.
+            let is_passthrough = source.nginx.passthrough.is_some();
+            if hosts.is_empty() || is_passthrough && hosts.is_subset(&source.hosts()) {
                 continue;
             }
             if let Some(default) = tls.default.as_ref().filter(|_| entry.secret.is_none()) {
@@ -65,8 +127,7 @@ impl Compilation<'_> {
             };
             self.check_certificate(&source.object, &field, &certificate, &hosts);
             for host in hosts {
-                tls.hosts.entry(host);
-                let used = tls.certificates.entry(host);
+                let used = tls.list(host, &source.object);
                 if used.get_or_insert_with(|| certificate.clone()).key.cert != certificate.key.cert
                 {
                     let host = host.unwrap_or("*");
@@ -79,6 +140,63 @@ impl Compilation<'_> {
                 }
             }
         }
+    }
+
+    /// Applies the entries for wildcards and for any host. A host with an owner gets those of the
+    /// namespaces that may use it, the owner's first, and the wildcards that are older than the host.
+    pub(super) fn apply_wide_tls(&mut self, owners: &HostOwners<'_>, tls: &mut TlsHosts) {
+        let mut wide = BTreeMap::new();
+        for (name, entries) in mem::take(&mut tls.wide) {
+            let mut entries: Vec<_> = entries.into_values().collect();
+            for entry in &mut entries {
+                entry.position = owners.tls_position(&name, &entry.object.name.namespace);
+            }
+            entries.sort_by_key(|it| it.position);
+            wide.insert(name, entries);
+        }
+        let owned = owners.owned().filter(|_| !wide.is_empty());
+        let names: BTreeSet<_> = owned.chain(wide.keys().map(String::as_str)).collect();
+        for name in names.into_iter().filter(|it| !tls.certified.contains(*it)) {
+            let (owner, position) = (owners.owner(name), owners.position(name));
+            let is_own = |it: &&WideEntry| Some(&it.object.name.namespace) == owner;
+            let applies = |it: &&WideEntry| {
+                owner.is_none()
+                    || it.position.is_some() && it.position < position
+                    || owners.permits(name, &it.object.name.namespace)
+            };
+            let wildcard = wildcard_of(name);
+            let patterns = [wildcard.as_deref().unwrap_or(name), ""];
+            let lists = || patterns.into_iter().filter_map(|it| wide.get(it));
+            let used =
+                lists().flat_map(|it| it.iter().filter(is_own).chain(it.iter().filter(applies)));
+            let mut used = used.peekable();
+            let host = Some(name).filter(|it| !it.is_empty());
+            let is_listed = tls.hosts.entry(host);
+            *is_listed |= used.peek().is_some();
+            let certificate = used.find_map(|it| it.certificate.as_ref());
+            if certificate.is_none() {
+                let mut skipped = lists().flatten().filter(|it| !applies(it));
+                if let Some(entry) = skipped.find(|it| !*is_listed || it.certificate.is_some()) {
+                    self.report_skipped_entry(entry, name, owners);
+                }
+            }
+            *tls.certificates.entry(host) = certificate.or(tls.default.as_ref()).cloned();
+        }
+    }
+
+    fn report_skipped_entry(&mut self, entry: &WideEntry, name: &str, owners: &HostOwners<'_>) {
+        let owner = owners.owner(name).map_or("", |it| it);
+        let leaf = entry.certificate.as_ref().and_then(|it| it.leaf.as_ref());
+        if leaf.is_some_and(|it| it.covers(name)) {
+            self.suggest_host_grant(name, &entry.object.name.namespace, owners);
+        }
+        self.output.warnings.push(Problem::new(
+            entry.object.clone(),
+            "spec.tls",
+            format!("namespace {owner} owns the host {name:?}"),
+            "this Ingress's certificate and redirect do not apply there",
+            format!("give the host a certificate in its namespace, or share it with {SHARE}"),
+        ));
     }
 
     /// Returns the certificate of a `tls` entry, or the reason why the entry has no usable

@@ -1,6 +1,7 @@
 //! Fixtures for the tests of Gateway API compilation.
 
 mod backend_tls;
+mod claims;
 mod gateways;
 mod reload;
 mod routes;

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use viaduct_ir::Protocol;
 use viaduct_model::intern::intern;
 use viaduct_model::{
-    Cluster, GATEWAY_GENERATION_ANNOTATION, InvalidField, LabelList, Labels, ObjectName, Objects,
-    ProxyProtocol, Service, ServiceDnsTarget, ServicePort, protocol,
+    AUTH_CLIENTS_ANNOTATION, Cluster, GATEWAY_GENERATION_ANNOTATION, InvalidField, LabelList,
+    Labels, ObjectName, Objects, ProxyProtocol, Service, ServiceDnsTarget, ServicePort, protocol,
 };
 
 use super::{StoredKind, metadata, namespaced_name};
@@ -182,6 +182,8 @@ impl StoredKind for ServiceObject {
                 .collect(),
             ports: service_ports(spec.ports, &mut mistakes),
             external_name_ports: Box::default(),
+            auth_clients: (self.metadata.annotations.as_ref())
+                .and_then(|it| Some(it.get(AUTH_CLIENTS_ANNOTATION)?.as_str().into())),
             affinity: (client.as_deref() == Some("ClientIP"))
                 .then(|| Duration::from_secs(seconds.into())),
             local_inside: local(spec.internal_traffic_policy),

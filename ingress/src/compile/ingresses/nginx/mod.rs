@@ -21,6 +21,7 @@ pub(super) use self::reader::{OLD_PREFIX, Outcome};
 use self::reader::{Reader, boolean, one_of};
 pub(super) use self::traffic::Canary;
 use crate::annotated::client_certificates::ClientCertificatePolicy;
+use crate::annotated::external_auth::ExternalAuth;
 use crate::annotated::headers::HeaderEdits;
 use crate::annotated::rate_limit::ClientUsages;
 use crate::annotated::template::Template;
@@ -45,6 +46,8 @@ pub(in crate::compile) type RateLimitStates = HashMap<ObjectName, Arc<ClientUsag
 pub(super) struct ParseContext<'a, 'c> {
     pub(super) cluster: &'a Cluster,
     pub(super) behavior: &'a IngressBehavior,
+    /// The result of [`has_defaults`].
+    pub(super) has_defaults: bool,
     pub(super) rate_limits: &'c mut RateLimitStates,
     pub(super) tls_configs: &'c mut BackendTlsCache,
 }
@@ -87,7 +90,7 @@ impl<'a> NginxAnnotations<'a> {
         ingress: &'a Ingress,
     ) -> Self {
         let mut all = Reader::new(&ingress.annotations, context.behavior);
-        let has_defaults = has_defaults(context.behavior);
+        let has_defaults = context.has_defaults;
         if all.is_empty() && !has_defaults {
             return Self::default();
         }
@@ -131,6 +134,10 @@ impl<'a> NginxAnnotations<'a> {
             backend_tls: upstream::tls(reader, secrets, context.tls_configs),
             outcomes: all.outcomes,
         }
+    }
+
+    pub(super) fn external_auth(&self) -> Option<&ExternalAuth> {
+        self.settings.external_auth.as_ref()
     }
 
     /// Returns the `rewrite-target` of `path`. A target that equals the path rewrites nothing.
@@ -181,7 +188,7 @@ impl<'a> NginxAnnotations<'a> {
 }
 
 /// Returns whether `behavior` changes the requests of an Ingress without annotations.
-fn has_defaults(behavior: &IngressBehavior) -> bool {
+pub(super) fn has_defaults(behavior: &IngressBehavior) -> bool {
     let relevant = IngressBehavior {
         lenient_requests: false,
         extra_annotations: false,
@@ -189,6 +196,8 @@ fn has_defaults(behavior: &IngressBehavior) -> bool {
         nginx_paths: false,
         external_names: false,
         default_certificate: None,
+        shared_hosts: BTreeMap::new(),
+        auth_services: Vec::new(),
         ..behavior.clone()
     };
     relevant != IngressBehavior::default()

@@ -3,7 +3,7 @@
 use http::HeaderMap;
 use serde_json::{Value, json};
 
-use super::{annotated, assert_outcomes, backend, compile, ingress, request, with};
+use super::{annotated, assert_outcomes, backend, compile, compile_shared, ingress, request, with};
 use crate::annotated::client_certificates::Requirement;
 use crate::compile::Compiled;
 
@@ -55,7 +55,7 @@ fn each_protection_covers_the_paths_that_ingress_nginx_matches() {
         let mut guarded = nginx("shop/guarded", &rules, protection);
         guarded["spec"]["rules"][0]["http"]["paths"][0]["pathType"] =
             json!("ImplementationSpecific");
-        let compiled = compile(&[
+        let compiled = compile_shared(&[
             guarded,
             ingress("shop/open", &["a/", "b/"]),
             nginx("bank/regex", &["b/bank"], "use-regex=true"),
@@ -131,7 +131,7 @@ fn a_default_backend_has_the_certificate_policy_of_each_host() {
 
 #[test]
 fn a_protection_that_stops_at_the_namespace_is_reported() {
-    let compiled = compile(&[
+    let compiled = compile_shared(&[
         ca_secret(),
         nginx("shop/mutual", &["a/"], "auth-tls-secret=ca"),
         ingress("shop/api", &["a/api"]),
@@ -143,4 +143,17 @@ fn a_protection_that_stops_at_the_namespace_is_reported() {
         .collect();
     let expected = r#"bank/other: Ingress shop/mutual protects "a" only in its own namespace"#;
     assert_eq!(warnings, [expected]);
+}
+
+#[test]
+fn a_wildcard_asks_no_client_of_another_namespace_for_a_certificate() {
+    let compiled = compile(&[
+        ca_secret(),
+        ingress("bank/open", &["a.test/"]),
+        ingress("shop/open", &["b.test/app"]),
+        nginx("shop/mutual", &["*.test/"], "auth-tls-secret=ca"),
+    ]);
+    let hosts = &compiled.table.ports[&443].client_certificate_hosts;
+    let asks = ["a.test", "b.test", "c.test"].map(|it| hosts.matching(it).next() == Some(&true));
+    assert_eq!(asks, [false, true, true]);
 }

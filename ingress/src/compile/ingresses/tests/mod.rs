@@ -1,4 +1,5 @@
 mod bypasses;
+mod ownership;
 
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};
@@ -44,6 +45,11 @@ fn with(mut ingress: Value, field: &str, value: Value) -> Value {
     ingress
 }
 
+fn created(mut ingress: Value, year: u32) -> Value {
+    ingress["metadata"]["creationTimestamp"] = json!(format!("{year}-01-01T00:00:00Z"));
+    ingress
+}
+
 fn cluster(objects: &[Value]) -> Cluster {
     let class = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
@@ -56,6 +62,13 @@ fn cluster(objects: &[Value]) -> Cluster {
     let all = [&class, &service].into_iter().chain(objects);
     let documents: Vec<_> = all.map(Value::to_string).collect();
     viaduct_kubernetes::decode_manifest(&documents.join("\n---\n")).expect("valid objects")
+}
+
+/// Compiles with all hosts shared among all namespaces.
+fn compile_shared(objects: &[Value]) -> Compiled {
+    let mut options = options();
+    options.behavior.shared_hosts = [("*".to_owned(), vec!["*".to_owned()])].into();
+    TableCompiler::default().compile(&cluster(objects), &options)
 }
 
 fn compile(objects: &[Value]) -> Compiled {
@@ -140,7 +153,7 @@ fn client_certificates_protect_the_whole_host_within_the_namespace() {
     let solver = format!("a{CHALLENGE}");
     let compile_with = |accepted: &str| {
         let mutual = annotated(ingress("shop/mutual", &["a/"]), key, "on");
-        compile(&[
+        compile_shared(&[
             annotated(mutual, ACCEPT, accepted),
             ingress("shop/api", &["a/api", "b/api"]),
             ingress("shop/solver", &[&solver]),
@@ -162,7 +175,7 @@ fn a_tls_entry_that_cuts_off_another_namespace_is_reported() {
     let tls = json!([{ "hosts": ["*.test", "a.example"] }]);
     let compiled = compile(&[
         with(ingress("bank/tls", &[]), "tls", tls),
-        ingress("shop/web", &["a.test/", "*.example/"]),
+        created(ingress("shop/web", &["a.test/", "*.example/"]), 2026),
     ]);
     let problems = compiled.problems.iter();
     let problems: Vec<_> = problems
@@ -277,7 +290,7 @@ fn a_tls_host_without_a_certificate_is_not_served_in_plain_http() {
 fn a_host_with_rules_stays_within_its_namespaces() {
     let default = |ingress| with(ingress, "defaultBackend", backend());
     let only_tls = json!([{ "hosts": ["tls.example"] }]);
-    let compiled = compile(&[
+    let compiled = compile_shared(&[
         default(ingress("bank/all", &[])),
         ingress("bank/wide", &["*.example/", "*.test/own/deep", "/any"]),
         ingress("shop/bare", &["bare.example/app", "x.test/app"]),

@@ -1,0 +1,238 @@
+//! Checks that the first namespace keeps a host, against each way of claiming it.
+
+use serde_json::{Value, json};
+use viaduct_kubernetes::GatewayWriteTarget;
+
+use super::{annotated, assert_outcomes, backend, cluster, created, ingress, outcome, with};
+use crate::ProxyOptions;
+use crate::compile::tests::options;
+use crate::compile::{Compiled, TableCompiler};
+
+const SHARE: &str = "viaduct/share-hosts";
+
+/// An API server's objects, and one proxy.
+struct Site {
+    objects: Vec<Value>,
+    compiler: TableCompiler,
+    options: ProxyOptions,
+}
+
+impl Site {
+    fn new(objects: &[Value]) -> Self {
+        let mut options = options();
+        options.behavior.extra_annotations = true;
+        let mut site = Self {
+            objects: objects.to_vec(),
+            compiler: TableCompiler::default(),
+            options,
+        };
+        site.settle();
+        site
+    }
+
+    fn compile(&mut self) -> Compiled {
+        self.compiler
+            .compile(&cluster(&self.objects), &self.options)
+    }
+
+    /// Compiles and writes statuses until none is pending.
+    fn settle(&mut self) -> Compiled {
+        for _ in 0..10 {
+            let compiled = self.compile();
+            if compiled.pending_writes.is_empty() {
+                return compiled;
+            }
+            self.write(&compiled);
+        }
+        panic!("the statuses keep changing: {:#?}", self.objects);
+    }
+
+    fn write(&mut self, compiled: &Compiled) {
+        for ((kind, name), status) in &compiled.pending_writes {
+            assert_eq!(*kind, GatewayWriteTarget::Ingress);
+            let mut all = self.objects.iter_mut();
+            let object = all.find(|it| it["metadata"]["name"] == *name.name);
+            object.expect("an Ingress")["status"] = status.clone();
+        }
+    }
+
+    fn restart(&mut self) -> Compiled {
+        self.compiler = TableCompiler::default();
+        self.settle()
+    }
+}
+
+/// Returns an Ingress that affects requests for `www.a.test` in the given way.
+fn claimant(name: &str, way: &str) -> Value {
+    let nginx = |rule, key: &str, value| {
+        let key = format!("nginx.ingress.kubernetes.io/{key}");
+        annotated(ingress(name, &[rule]), &key, value)
+    };
+    let tls = |hosts| with(ingress(name, &[]), "tls", json!([{ "hosts": hosts }]));
+    match way {
+        "rule" => ingress(name, &["www.a.test/"]),
+        "path" => ingress(name, &["www.a.test/login"]),
+        "wildcard" => ingress(name, &["*.a.test/", "*.a.test/login"]),
+        "hostless" => ingress(name, &["/login"]),
+        "default" => with(ingress(name, &[]), "defaultBackend", backend()),
+        "tls" => tls(["www.a.test"]),
+        "tls wildcard" => tls(["*.a.test"]),
+        "tls default" => with(tls(["*.a.test"]), "defaultBackend", backend()),
+        "passthrough" => nginx("www.a.test/", "ssl-passthrough", "true"),
+        "canary" => nginx("www.a.test/", "canary", "true"),
+        "www" => nginx("a.test/", "from-to-www-redirect", "true"),
+        "app-root" => nginx("www.a.test/app", "app-root", "/app"),
+        _ => unreachable!("{way}"),
+    }
+}
+
+/// Returns what the clients of `www.a.test` get.
+fn observed(compiled: &Compiled) -> ([String; 3], bool) {
+    let urls = [
+        "www.a.test/",
+        "www.a.test/login",
+        "https://www.a.test/login",
+    ];
+    let is_stream = compiled.table.ports[&443].is_stream("www.a.test");
+    (urls.map(|it| outcome(compiled, it, false)), is_stream)
+}
+
+#[test]
+fn an_older_object_gains_nothing_by_a_later_claim() {
+    let named = "rule,path,wildcard,tls,tls default,passthrough,www,app-root";
+    let all = format!("{named},tls wildcard,canary,hostless,default");
+    let pairs = (named.split(',')).flat_map(|first| all.split(',').map(move |it| (first, it)));
+    let catch_all = ["hostless", "default"];
+    let more = catch_all
+        .iter()
+        .flat_map(|first| catch_all.map(|it| (*first, it)));
+    for (first, second) in pairs.chain(more) {
+        for (holder, rival) in [("shop/one", "bank/two"), ("bank/one", "shop/two")] {
+            // The rival is added while the proxy runs, or while it is down.
+            for is_running in [true, false] {
+                let mut site = Site::new(&[created(claimant(holder, first), 2026)]);
+                let expected = observed(&site.compile());
+                site.objects.push(created(claimant(rival, second), 2020));
+                if is_running {
+                    assert_eq!(observed(&site.settle()), expected, "{first}, {second}");
+                }
+                assert_eq!(observed(&site.restart()), expected, "{first}, {second}");
+                assert_eq!(observed(&site.restart()), expected, "{first}, {second}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_owner_or_the_operator_shares_a_host() {
+    for (owned, granted) in [
+        ("a.test/", "a.test"),
+        ("*.test/", "*.test"),
+        ("a.test/", "*"),
+    ] {
+        let owner = ingress("shop/one", &[owned]);
+        let mut site = Site::new(std::slice::from_ref(&owner));
+        // A guest cannot invite itself.
+        let guest = annotated(ingress("bank/two", &["a.test/login"]), SHARE, "*");
+        site.objects.push(guest);
+        let compiled = site.settle();
+        assert_outcomes(&compiled, &[("a.test/login", "shop/one")]);
+        let [problem] = &compiled.problems[..] else {
+            panic!("{:?}", compiled.problems);
+        };
+        assert_eq!(problem.object.name.to_string(), "bank/two");
+        assert!(problem.cause.contains("namespace shop owns"), "{problem}");
+        assert!(compiled.grants.shared_hosts["a.test"].contains("bank"));
+
+        for (listed, expected) in [("blog, bank", "bank/two"), ("blog", "shop/one")] {
+            site.objects[0]["metadata"]["annotations"][SHARE] = json!(listed);
+            assert_outcomes(&site.restart(), &[("a.test/login", expected)]);
+        }
+        let namespaces = vec!["shop".to_owned(), "bank".to_owned()];
+        site.options.behavior.shared_hosts = [(granted.to_owned(), namespaces)].into();
+        assert_outcomes(&site.restart(), &[("a.test/login", "bank/two")]);
+    }
+}
+
+#[test]
+fn the_operator_takes_a_host_from_its_first_claimant() {
+    let mut site = Site::new(&[ingress("bank/one", &["a/login"])]);
+    site.objects.push(ingress("shop/two", &["a/"]));
+    site.options.behavior.shared_hosts = [("a".to_owned(), vec!["shop".to_owned()])].into();
+    assert_outcomes(&site.settle(), &[("a/login", "shop/two")]);
+}
+
+#[test]
+fn a_host_stays_with_its_namespace_until_that_releases_it() {
+    let mut site = Site::new(&[created(ingress("shop/one", &["a/"]), 2024)]);
+    site.objects
+        .push(created(ingress("bank/two", &["a/"]), 2020));
+    site.settle();
+    site.objects[0] = created(ingress("shop/three", &["a/"]), 2026);
+    assert_outcomes(&site.settle(), &[("a/", "shop/three")]);
+    assert_outcomes(&site.restart(), &[("a/", "shop/three")]);
+    for class in ["others", "ours"] {
+        site.objects[0]["spec"]["ingressClassName"] = json!(class);
+        assert_outcomes(&site.restart(), &[("a/", "bank/two")]);
+    }
+}
+
+#[test]
+fn a_replica_that_sees_only_some_records_agrees() {
+    let objects = [
+        created(ingress("shop/one", &["a.test/"]), 2020),
+        created(ingress("bank/two", &["*.test/"]), 2022),
+    ];
+    let mut site = Site::new(&[]);
+    site.objects = objects.to_vec();
+    // Only the older claim may be recorded at first.
+    for name in ["one", "two"] {
+        let compiled = site.compile();
+        let pending = compiled.pending_writes.keys();
+        assert_eq!(Vec::from_iter(pending.map(|it| &*it.1.name)), [name]);
+        site.write(&compiled);
+        site.compiler = TableCompiler::default();
+        let cases = [("a.test/", "shop/one"), ("b.test/", "bank/two")];
+        assert_outcomes(&site.compile(), &cases);
+    }
+}
+
+#[test]
+fn namespaces_with_one_wildcard_under_tls_keep_their_hosts() {
+    let tls = json!([{ "hosts": ["*.test"] }]);
+    let mut site = Site::new(&[with(ingress("shop/one", &["a.test/"]), "tls", tls.clone())]);
+    site.objects
+        .push(with(ingress("bank/two", &["b.test/"]), "tls", tls));
+    let cases = [
+        ("https://a.test/", "shop/one"),
+        ("https://b.test/", "bank/two"),
+        ("b.test/", "308"),
+    ];
+    assert_outcomes(&site.settle(), &cases);
+}
+
+#[test]
+fn the_status_has_the_addresses_of_the_proxy() {
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": { "name": "viaduct-ingress", "namespace": "viaduct" },
+        "spec": { "type": "LoadBalancer", "clusterIPs": ["10.96.0.9"], "ports": [{ "port": 80 }] },
+        "status": { "loadBalancer": { "ingress": [{ "ip": "198.51.100.7" }] } },
+    });
+    let foreign = with(
+        ingress("shop/two", &["b/"]),
+        "ingressClassName",
+        json!("others"),
+    );
+    let mut site = Site::new(&[ingress("shop/one", &["a/"]), foreign, service]);
+    // Without the Service, the address stays.
+    site.objects.pop();
+    site.settle();
+    let entries = &site.objects[0]["status"]["loadBalancer"]["ingress"];
+    assert_eq!(entries.as_array().map(Vec::len), Some(1));
+    assert_eq!(entries[0]["ip"], "198.51.100.7");
+    // The digest is the start of the SHA-256 of the host.
+    let record = "viaduct/HostClaim.1.ca978112ca1bbdcafac231b39a23dc4d";
+    assert_eq!(entries[0]["ports"][0]["error"], record);
+    assert!(site.objects[1]["status"].is_null());
+}
