@@ -69,10 +69,11 @@ pub fn may_encapsulate(payload: &[u8]) -> bool {
     let v6 = payload.len().wrapping_add(4).wrapping_sub(ipv6::HEADER_LEN) as u16;
     let has_length = |bytes: &[u8]| {
         let words = bytes.as_chunks::<2>().0.iter().enumerate();
-        words.fold(false, |any, (index, word)| {
+        let found = words.fold(0, |found, (index, word)| {
             let end = u16::from_be_bytes(*word).wrapping_add((index as u16).wrapping_mul(2));
-            any | (end == v4) | (end == v6)
-        })
+            found | u16::from(end == v4) | u16::from(end == v6)
+        });
+        found != 0
     };
     match payload.first_chunk::<WINDOW>() {
         Some(start) => has_length(start) || has_geneve_options(payload),
