@@ -232,11 +232,11 @@ impl EncryptionPrograms {
             )))
             .map_err(|e| cannot_load(&e))?;
         for name in [ENCRYPT, ADMIT, DECRYPTED, VXLAN_IN] {
-            let loaded = classifier(&mut ebpf, name)?.load();
-            loaded.map_err(|e| cannot_load(&e))?;
+            let result = classifier(&mut ebpf, name)?.load();
+            result.map_err(|e| cannot_load(&e))?;
         }
-        let loaded = lookup_program(&mut ebpf).and_then(SkLookup::load);
-        loaded.map_err(|e| cannot_load(&e))?;
+        let result = lookup_program(&mut ebpf).and_then(SkLookup::load);
+        result.map_err(|e| cannot_load(&e))?;
         let confinement = constants
             .required
             .then(|| load_confinement(&ebpf))

@@ -282,7 +282,7 @@ impl Orchestrator {
                     let removal = desired.without(kind, key)?;
                     let addition = removal.with_entry(entry).await?;
                     self.apply_change(removal).await?;
-                    if let Err(error) = self.validate_and_apply(addition).await {
+                    if let Err(error) = Box::pin(self.validate_and_apply(addition)).await {
                         self.apply_change(DesiredState::clone(&desired)).await?;
                         return Err(error);
                     }
@@ -299,7 +299,7 @@ impl Orchestrator {
         reply: ChangeReplySender,
     ) {
         let done = match change {
-            Ok(change) => self.validate_and_apply(change).await,
+            Ok(change) => Box::pin(self.validate_and_apply(change)).await,
             Err(error) => Err(error),
         };
         if done.is_ok() {
@@ -605,6 +605,9 @@ impl Orchestrator {
     /// Then publishes a new snapshot of the agent's state.
     fn commit(&mut self, merged: MergeResult) {
         merged.log_new_rejections(&self.state.merged);
+        if let Some((gossip, _)) = &self.gossip {
+            gossip.set_allowed_addresses(&merged.gossip_addresses);
+        }
         self.state.merged = Arc::new(merged);
         self.state.problem = None;
         self.published.send_replace(self.state.clone());

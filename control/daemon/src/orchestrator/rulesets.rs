@@ -20,9 +20,6 @@ impl Orchestrator {
 
     /// Recompiles the Services, and sends them to the reconciler if they have changed.
     pub(super) async fn sync_services(&mut self) {
-        if let Some((gossip, _)) = &self.gossip {
-            gossip.set_allowed_addresses(&self.state.merged.gossip_addresses);
-        }
         let (desired, cluster) = (Arc::clone(&self.state.desired), self.state.cluster.clone());
         let dns = self.dns.borrow().clone();
         let compiled = self.compile(move |compiler| {

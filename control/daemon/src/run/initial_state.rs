@@ -21,6 +21,7 @@ use crate::encryption::{EncryptionManager, PlanInputs};
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
 use crate::load_balancer::routed_prefixes;
+use crate::orchestrator::InitialState;
 use crate::orchestrator::compiled::ClusterCompiler;
 use crate::state::desired::DesiredState;
 use crate::state::local_pods;
@@ -221,20 +222,18 @@ pub(super) fn initial_compile(
 /// Compiles the egress IPs into `options`, so that the first ruleset keeps them.
 pub(super) fn initial_egress(
     options: &mut AgentOptions,
-    egress: Option<&mut Egress>,
-    compiled: &ClusterCompiler,
-    desired: &DesiredState,
-    merged: &Arc<MergeResult>,
+    initial: &mut InitialState,
     CachedSources { gossip, state }: CachedSources<'_>,
 ) {
+    let egress = initial.egress.as_mut();
     if let (Some(egress), Some(cluster), Some(fallback)) = (egress, state, &mut options.fallback) {
         let nodes = gossip.map(|it| it.handle().nodes().borrow().clone());
         let state = egress.update(&Sources {
-            desired,
+            desired: &initial.desired,
             next: None,
-            merged,
+            merged: &initial.merged,
             cluster,
-            assigned: &compiled.assigner.assigned(),
+            assigned: &initial.compiled.assigner.assigned(),
             gossip: nodes.as_ref(),
             has_underlay: true,
         });

@@ -198,7 +198,7 @@ async fn serve(
     let desired = recover(config, &kernel, state).await?;
     let addresses = preview(&kernel, &options).await?.addresses;
     record_pin_ownership(config);
-    let (encryption, mut egress) = (EncryptionManager::new(config)?, Egress::load(config));
+    let (encryption, egress) = (EncryptionManager::new(config)?, Egress::load(config));
     let gossip = start_gossip(&desired, addresses, &encryption, egress.as_ref(), state)?;
 
     let (services, (publisher, readers)) = (ServiceMaps::new(config), FibPublisher::new());
@@ -213,20 +213,20 @@ async fn serve(
     let sources = CachedSources::new(gossip.as_ref(), cluster_state.as_ref());
     let domains = DomainPolicies::new(config, dns.clone());
     let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses, &domains);
-    initial_egress(
-        &mut options,
-        egress.as_mut(),
-        &compiled,
-        &desired,
-        &merged,
-        sources,
-    );
+    let mut initial = InitialState {
+        desired,
+        merged,
+        compiled,
+        remote_pods,
+        egress,
+    };
+    initial_egress(&mut options, &mut initial, sources);
     // Bind before the pods can use up the file descriptors.
     let socket = unless_full(bind_control_socket(config))?;
     drop(note);
     let had_fallback = has_fallback(&kernel).await?;
     let starting = async {
-        let inputs = initial_plan_inputs(&options, &desired, &merged, sources);
+        let inputs = initial_plan_inputs(&options, &initial.desired, &initial.merged, sources);
         start_encryption(&encryption, inputs, &mut options, addresses).await?;
         let plane = data_plane(config, router.clone(), &services);
         Ok(Box::pin(Agent::start(options, publisher, plane)).await?)
@@ -239,13 +239,6 @@ async fn serve(
     };
     encryption.confine_vxlan_devices(&agent.status().get());
     let handle = gossip.as_ref().map(Gossip::handle);
-    let initial = InitialState {
-        desired,
-        merged,
-        compiled,
-        remote_pods,
-        egress,
-    };
     let sources = Sources {
         gossip: handle.clone(),
         cluster: cluster_states,

@@ -206,8 +206,9 @@ impl Engine {
             StoreError::Trust(TrustError::OldCertificate) | StoreError::Implausible
                 if is_relayed =>
             {
+                let is_superseded = self.supersede_version(record.version, now);
                 // The peer ignores this node's record without a notice, because it seems older.
-                if !self.supersede_version(record.version, now) {
+                if !is_superseded {
                     (self.acceptance).note_rejection(from, StoreError::Implausible, now);
                 }
             }

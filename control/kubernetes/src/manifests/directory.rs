@@ -190,8 +190,8 @@ impl Manifests {
         let has_history = self.has_history || (self.files.contains_key(name) && !self.lacks_kinds);
         let since = self.incomplete.remove(name);
         let waited = since.map_or(Duration::ZERO, |it| it.elapsed());
-        let content = if let Some(content) = read_complete(path, waited).transpose() {
-            content
+        let bytes = if let Some(bytes) = read_complete(path, waited).transpose() {
+            bytes
         } else {
             (self.incomplete).insert(name.to_owned(), since.unwrap_or_else(Instant::now));
             if has_history && waited < WRITE_TIMEOUT {
@@ -199,7 +199,7 @@ impl Manifests {
             }
             Err(io::Error::other("it is still being written"))
         };
-        let reading = content.map(|it| reader::read(&text::decode(&it), node, mode));
+        let reading = bytes.map(|it| reader::read(&text::decode(&it), node, mode));
         let is_valid =
             (reading.as_ref()).is_ok_and(|it| it.rejections.is_empty() && it.damage.is_empty());
         let known = self.files.remove(name);

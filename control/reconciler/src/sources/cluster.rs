@@ -255,7 +255,7 @@ fn add_gossip(of_object: &NodeAnnouncement, gossip: &NodeAnnouncement) -> NodeAn
             let is_new = |claim: &&PrefixClaim| {
                 (network.prefixes.iter()).all(|it| !it.prefix.contains(&claim.prefix))
             };
-            let claims: Vec<_> = added.prefixes.iter().filter(is_new).cloned().collect();
+            let claims: Vec<_> = added.prefixes.iter().filter(is_new).copied().collect();
             network.prefixes.extend(claims);
             network.moved.extend(&added.moved);
             network.delegated.extend_from_slice(&added.delegated);

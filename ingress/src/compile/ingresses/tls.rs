@@ -154,8 +154,8 @@ impl Compilation<'_> {
             entries.sort_by_key(|it| it.position);
             wide.insert(name, entries);
         }
-        let owned = owners.owned().filter(|_| !wide.is_empty());
-        let names: BTreeSet<_> = owned.chain(wide.keys().map(String::as_str)).collect();
+        let claimed = owners.owned().filter(|_| !wide.is_empty());
+        let names: BTreeSet<_> = claimed.chain(wide.keys().map(String::as_str)).collect();
         for name in names.into_iter().filter(|it| !tls.certified.contains(*it)) {
             let (owner, position) = (owners.owner(name), owners.position(name));
             let is_own = |it: &&WideEntry| Some(&it.object.name.namespace) == owner;

@@ -189,7 +189,7 @@ fn a_replica_that_sees_only_some_records_agrees() {
     for name in ["one", "two"] {
         let compiled = site.compile();
         let pending = compiled.pending_writes.keys();
-        assert_eq!(Vec::from_iter(pending.map(|it| &*it.1.name)), [name]);
+        assert_eq!(pending.map(|it| &*it.1.name).collect::<Vec<_>>(), [name]);
         site.write(&compiled);
         site.compiler = TableCompiler::default();
         let cases = [("a.test/", "shop/one"), ("b.test/", "bank/two")];
