@@ -34,6 +34,8 @@ pub struct Ingress {
     pub certificates: Vec<IngressTls>,
     /// The load-balancer IPs in the status.
     pub addresses: Vec<IpAddr>,
+    /// The load balancers' DNS names in the status, which only another controller writes.
+    pub hostnames: Vec<String>,
     /// The texts in the status that start with [`HOST_CLAIM_PREFIX`].
     pub host_claims: Vec<String>,
 }

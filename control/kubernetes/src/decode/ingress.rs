@@ -109,6 +109,7 @@ struct LoadBalancer {
 #[serde(default)]
 struct Address {
     ip: Option<String>,
+    hostname: Option<String>,
     ports: Option<Vec<PortStatus>>,
 }
 
@@ -234,6 +235,9 @@ impl StoredKind for IngressObject {
                 .collect(),
             addresses: (status.iter().flatten())
                 .filter_map(|it| it.ip.as_deref()?.parse().ok())
+                .collect(),
+            hostnames: (status.iter().flatten())
+                .filter_map(|it| it.hostname.clone())
                 .collect(),
             host_claims: (status.into_iter().flatten())
                 .flat_map(|it| it.ports.unwrap_or_default())

@@ -54,15 +54,16 @@ impl Compilation<'_> {
         records: &[String],
     ) {
         let known = &ingress.addresses[..];
-        let addresses = if addresses.is_empty() {
-            known
+        let (addresses, hostnames) = if addresses.is_empty() || addresses == known {
+            (known, &ingress.hostnames[..])
         } else {
-            addresses
+            (addresses, &[][..])
         };
         if addresses == known && records == ingress.host_claims {
             return;
         }
         let mut entries: Vec<_> = addresses.iter().map(|it| json!({ "ip": it })).collect();
+        entries.extend(hostnames.iter().map(|it| json!({ "hostname": it })));
         if !records.is_empty() {
             entries.resize(entries.len().max(1), json!({}));
             let port = |it: &String| json!({ "port": 80, "protocol": "TCP", "error": it });

@@ -236,3 +236,13 @@ fn the_status_has_the_addresses_of_the_proxy() {
     assert_eq!(entries[0]["ports"][0]["error"], record);
     assert!(site.objects[1]["status"].is_null());
 }
+
+#[test]
+fn the_status_keeps_another_controllers_hostname() {
+    let mut object = ingress("shop/one", &["a/"]);
+    object["status"] = json!({ "loadBalancer": { "ingress": [{ "hostname": "lb.example" }] } });
+    let site = Site::new(&[object]);
+    let entry = &site.objects[0]["status"]["loadBalancer"]["ingress"][0];
+    assert_eq!(entry["hostname"], "lb.example");
+    assert!(entry["ports"].is_array());
+}
