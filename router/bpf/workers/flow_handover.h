@@ -64,6 +64,12 @@ static __always_inline void count_followers(struct worker_heartbeat *beat,
 	__sync_fetch_and_add(&beat->followers_queued, scratch->pkt.wire_packets);
 }
 
+// A stream of fragments must not keep lost followers from timing out.
+static __always_inline bool can_await_fragment(const struct worker_heartbeat *beat)
+{
+	return (__s32)(beat->followers_queued - beat->followers_sent) < MAX_FOLLOWERS;
+}
+
 static __always_inline bool only_acknowledges(const struct packet_info *pkt)
 {
 	return pkt->is_pure_ack && !opens_or_closes(pkt);

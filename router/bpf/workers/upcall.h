@@ -234,7 +234,8 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 		flags = UPCALL_FOLLOWER;
 	else if (last_round)
 		*last_round = beat->upcall_round;
-	if (scratch->flow.is_udp_fragment || (flags && !only_acknowledges(&scratch->pkt))) {
+	if (scratch->flow.is_udp_fragment ? can_await_fragment(beat) :
+					    flags && !only_acknowledges(&scratch->pkt)) {
 		flags |= UPCALL_AWAITED;
 		count_followers(beat, scratch);
 	}
