@@ -152,7 +152,7 @@ impl<'a> Handshake<'a> {
             ErrorKind::QuotaExceeded => Disconnect::new("over-budget", e),
             _ => Disconnect::new(
                 "set-up-failed",
-                format!("inotify cannot watch a region: {e}"),
+                format!("cannot watch a region (see the sysctls fs.inotify.*): {e}"),
             ),
         })?;
         self.region_bytes += size;
