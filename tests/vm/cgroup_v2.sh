@@ -16,6 +16,7 @@ yq 'select(.kind == "DaemonSet").spec.template + {apiVersion: "v1", kind: "Pod"}
     | .metadata.name = "viaduct"
     | .spec.containers[0]["startupProbe", "readinessProbe"].periodSeconds = 30
     | del(.spec.serviceAccountName)
+    | (.spec.volumes[] | select(.secret)) |= {name, emptyDir: {}}
     | (.spec.volumes[] | select(.configMap)) |= {name, hostPath: {path: "/etc/viaduct"}}' \
     deploy/manifest.yaml >"$files/viaduct.json"
 deploy/image/build.sh "$binaries"/viaduct{,-cni} "$files/viaduct.tar" \
