@@ -385,8 +385,11 @@ fn partial_inside() -> IngressFrame {
 fn nested_tunnel_checksum_is_completed_for_every_packet() {
     let (_publisher, reader) = node(1, true);
     let mut state = WorkerState::new(64);
+    // The flow's first packet does not look like a tunnel's.
+    let first = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
+    assert_eq!(compare(&reader, &mut state, &first), 1);
     let packet = partial_inside();
-    assert_eq!(compare(&reader, &mut state, &packet), 2, "not kept");
+    assert_eq!(compare(&reader, &mut state, &packet), 0, "from the cache");
     let result = run(&reader, &mut state, &packet);
     assert_eq!(result.checksums_finished, 1);
     let inner = result.bytes.len() - (partial_tcp().bytes.len() - ETHERNET);
