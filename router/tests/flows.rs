@@ -384,12 +384,20 @@ fn partial_inside() -> IngressFrame {
 #[test]
 fn nested_tunnel_checksum_is_completed_for_every_packet() {
     let (_publisher, reader) = node(1, true);
-    let mut state = WorkerState::new(64);
-    // The flow's first packet does not look like a tunnel's.
-    let first = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
-    assert_eq!(compare(&reader, &mut state, &first), 1);
     let packet = partial_inside();
-    assert_eq!(compare(&reader, &mut state, &packet), 0, "from the cache");
+    // The flow starts with a frame that is not IP, or with an ordinary socket's datagram.
+    let mut not_ip = partial_inside();
+    not_ip.bytes[ETHERNET + 36..].fill(0xff);
+    let mut ordinary = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
+    let p = IpPacket::parse(&ordinary.bytes[ETHERNET..], 0x0800).unwrap();
+    let mark = fold(pseudo_header(p.src, p.dst, p.protocol, p.len - p.l4_offset));
+    ordinary.bytes[ETHERNET + 26..ETHERNET + 28].copy_from_slice(&mark.to_be_bytes());
+    let mut state = WorkerState::new(0);
+    for first in [not_ip, ordinary] {
+        state = WorkerState::new(64);
+        assert_eq!(compare(&reader, &mut state, &first), 1);
+        assert_eq!(compare(&reader, &mut state, &packet), 0, "from the cache");
+    }
     let result = run(&reader, &mut state, &packet);
     assert_eq!(result.checksums_finished, 1);
     let inner = result.bytes.len() - (partial_tcp().bytes.len() - ETHERNET);

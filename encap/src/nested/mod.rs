@@ -34,18 +34,46 @@ const TRANSPARENT_ETHERNET: u16 = 0x6558;
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
-/// Completes the checksum that the sending kernel left partial for offload, and returns whether
-/// there was one. It can belong to the packet itself, or to a packet nested in it at any depth.
+/// The result of [`finish_all`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NestedChecksumResult {
+    /// Whether a partial checksum was found and completed, at any depth.
+    pub finished: bool,
+    /// Whether the packet may belong to a tunnel, even if it has no partial inner checksum itself.
+    pub may_be_tunnel: bool,
+}
+
+/// Completes the checksum that the sending kernel left partial for offload. That checksum can
+/// belong to the packet itself, or to a packet nested in it at any depth.
 #[inline(always)]
 #[allow(
     clippy::inline_always,
     reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
-pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> bool {
-    if tunnel_payload(packet).is_some_and(|range| ip.get(range).is_some_and(may_encapsulate)) {
-        return finish_nested(ip);
+pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> NestedChecksumResult {
+    let payload = tunnel_payload(packet).and_then(|range| ip.get(range));
+    let payload = payload.unwrap_or_default();
+    if may_encapsulate(payload) {
+        return NestedChecksumResult {
+            finished: finish_nested(ip),
+            may_be_tunnel: true,
+        };
     }
-    finish_partial(ip, packet) == ChecksumOutcome::Finished
+    NestedChecksumResult {
+        may_be_tunnel: starts_ethernet_tunnel(payload),
+        finished: finish_partial(ip, packet) == ChecksumOutcome::Finished,
+    }
+}
+
+/// Returns whether a payload starts like VXLAN, Geneve or GRE with an Ethernet frame, which need
+/// not hold an IP packet.
+#[inline]
+fn starts_ethernet_tunnel(payload: &[u8]) -> bool {
+    let [t0, t1] = TRANSPARENT_ETHERNET.to_be_bytes();
+    payload.first_chunk().is_some_and(|start| match *start {
+        [0x08 | 0x0c | 0x88, _, _, _, _, _, _, 0] => true,
+        [_, _, a, b, _, _, c, d] => [a, b] == [t0, t1] || [c, d] == [t0, t1],
+    })
 }
 
 /// Like [`finish_all`], for a packet that has not been parsed.
@@ -67,18 +95,26 @@ pub fn may_encapsulate(payload: &[u8]) -> bool {
     // A length field plus its own offset is constant, wherever the header starts.
     let v4 = payload.len().wrapping_add(ipv4::TOTAL_LEN) as u16;
     let v6 = payload.len().wrapping_add(4).wrapping_sub(ipv6::HEADER_LEN) as u16;
-    let has_length = |bytes: &[u8]| {
-        let words = bytes.as_chunks::<2>().0.iter().enumerate();
-        let found = words.fold(0, |found, (index, word)| {
-            let end = u16::from_be_bytes(*word).wrapping_add((index as u16).wrapping_mul(2));
-            found | u16::from(end == v4) | u16::from(end == v6)
-        });
-        found != 0
-    };
-    match payload.first_chunk::<WINDOW>() {
-        Some(start) => has_length(start) || has_geneve_options(payload),
-        None => has_length(payload),
+    // The last 24 bytes come after any such field, so a short payload needs a shorter window.
+    if let Some(start) = payload.first_chunk::<WINDOW>() {
+        has_length(start, v4, v6) || has_geneve_options(payload)
+    } else if let Some(start) = payload.first_chunk::<40>() {
+        has_length(start, v4, v6)
+    } else {
+        (payload.first_chunk::<16>()).is_some_and(|start| has_length(start, v4, v6))
     }
+}
+
+/// Returns whether any word plus its offset equals `v4` or `v6`.
+#[inline]
+#[expect(clippy::cast_possible_truncation, reason = "the window is short")]
+fn has_length(window: &[u8], v4: u16, v6: u16) -> bool {
+    let words = window.as_chunks::<2>().0.iter().enumerate();
+    let found = words.fold(0, |found, (index, word)| {
+        let end = u16::from_be_bytes(*word).wrapping_add((index as u16).wrapping_mul(2));
+        found | u16::from(end == v4) | u16::from(end == v6)
+    });
+    found != 0
 }
 
 #[inline]

@@ -4,10 +4,11 @@ use viaduct_encap::ethernet::HEADER_LEN as ETHERNET;
 use viaduct_encap::layout::ipv4::{self, HEADER_LEN as IPV4, VERSION_IHL};
 use viaduct_encap::layout::over_v4::{IP, PACKET as TUNNEL, UDP, VXLAN};
 use viaduct_encap::layout::{ethernet, udp};
-use viaduct_encap::{checksum, finish_nested, is_valid_outer_checksum, may_encapsulate, patch_v4};
+use viaduct_encap::{checksum, is_valid_outer_checksum, patch_v4};
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
+use super::checksums::FlowChecksums;
 use super::key::{FlowCacheKey, read_at};
 use super::{CacheEntry, ForwardingDecision, IngressSide};
 use crate::frame::Frame;
@@ -37,8 +38,9 @@ pub(crate) struct FlowCacheEntry {
     header_len: u8,
     /// Offset of the transport checksum from the start of the IP header.
     checksum_offset: u8,
+    checksums: FlowChecksums,
     /// Padding, so that `header` starts on the second cache line.
-    _padding: u16,
+    _padding: u8,
     header: [u8; TUNNEL],
 }
 
@@ -82,6 +84,7 @@ impl CacheEntry for FlowCacheEntry {
             pseudo_header: key.pseudo_header(),
             header_len: u8::try_from(header_len).ok()?,
             checksum_offset: checksum_at,
+            checksums: decision.checksums,
             _padding: 0,
             header,
         })
@@ -129,8 +132,10 @@ impl CacheEntry for FlowCacheEntry {
             put(headers, 0, read_at::<ETHERNET, _>(&self.header, 0));
             decrement_ttl::<ETHERNET, _>(headers);
         }
-        let ip = packet.get_mut(header_len..)?;
-        if finish_checksum(ip, IPV4, field.wrapping_sub(IPV4), is_partial) {
+        if !self.checksums.are_complete(is_partial)
+            && let Some(ip) = packet.get_mut(header_len..)
+            && (self.checksums).finish(ip, IPV4, field.wrapping_sub(IPV4), is_partial)
+        {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         Some(PortId(self.egress))
@@ -151,22 +156,6 @@ impl FlowCacheEntry {
     fn partial_checksum(&self, ip_len: u16) -> u16 {
         fold(u32::from(self.pseudo_header).wrapping_add(u32::from(ip_len.wrapping_sub(ipv4::LEN))))
     }
-}
-
-/// Completes a TCP or UDP packet's checksum if it `is_partial`, or that of a packet in its tunnel.
-/// `field` is the checksum's offset from `l4_at`. Returns whether it has completed one.
-#[inline(always)]
-pub(super) fn finish_checksum(ip: &mut [u8], l4_at: usize, field: usize, is_partial: bool) -> bool {
-    let Some(l4) = ip.get_mut(l4_at..) else {
-        return false;
-    };
-    if field == udp::CHECKSUM && l4.get(udp::HEADER_LEN..).is_some_and(may_encapsulate) {
-        return finish_nested(ip);
-    }
-    if is_partial {
-        checksum::finish(l4, field);
-    }
-    is_partial
 }
 
 /// Returns the sum of an outer IPv4 header, excluding its length and checksum.

@@ -6,9 +6,8 @@ use viaduct_encap::{IpPacket, checksum, is_valid_outer_checksum, patch_v6, write
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-use super::entry::{
-    decrement_ttl, finish_checksum, fixed_outer_sum, fold, outer_end, patch_outer, put,
-};
+use super::checksums::FlowChecksums;
+use super::entry::{decrement_ttl, fixed_outer_sum, fold, outer_end, patch_outer, put};
 use super::ipv6_key::{Ipv6FlowKey, is_ipv6};
 use super::key::{TCP, UDP, read_at};
 use super::{CacheEntry, ForwardingDecision, IngressSide};
@@ -33,6 +32,7 @@ pub(crate) struct Ipv6FlowEntry {
     ip_header_len: u8,
     /// The offset of the checksum in the transport header.
     checksum_offset: u8,
+    checksums: FlowChecksums,
     /// All headers that precede the inner IP packet at egress.
     header: [u8; over_v6::PACKET],
 }
@@ -84,6 +84,7 @@ impl CacheEntry for Ipv6FlowEntry {
             header_len: u8::try_from(header_len).ok()?,
             ip_header_len: u8::try_from(inner.l4_offset).ok()?,
             checksum_offset: u8::try_from(checksum_offset).ok()?,
+            checksums: decision.checksums,
             header,
         })
     }
@@ -127,7 +128,10 @@ impl CacheEntry for Ipv6FlowEntry {
         } else {
             decrement_ttl::<0, { ipv4::HEADER_LEN }>(ip.first_chunk_mut()?);
         }
-        if finish_checksum(ip, l4_at, field, u16::from_be_bytes(checksum) == partial) {
+        let is_partial = u16::from_be_bytes(checksum) == partial;
+        if !self.checksums.are_complete(is_partial)
+            && self.checksums.finish(ip, l4_at, field, is_partial)
+        {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         self.write_headers(packet, length)?;

@@ -23,6 +23,7 @@
     clippy::panic
 )]
 
+mod checksums;
 mod entry;
 mod ipv6_entry;
 mod ipv6_key;
@@ -34,6 +35,7 @@ use std::hint::black_box;
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
+pub(crate) use self::checksums::FlowChecksums;
 pub(crate) use self::entry::FlowCacheEntry;
 pub(crate) use self::ipv6_entry::Ipv6FlowEntry;
 pub(crate) use self::ipv6_key::{Ipv6FlowKey, has_ipv6, is_ipv6};
@@ -123,6 +125,7 @@ pub(crate) struct ForwardingDecision {
     /// Whether the decision can be cached, which is the case if it depends only on the flow key and
     /// the FIB.
     pub(crate) cacheable: bool,
+    pub(crate) checksums: FlowChecksums,
 }
 
 /// The cached forwarding decision for one flow.
