@@ -2,8 +2,8 @@
 //!
 //! The kernel charges a shared page to the process that touches it first, for as long as the file
 //! exists. A client can keep its file after a connection, with data of its own in the same pages.
-//! So a region's file counts until inotify reports its destruction, and counts once if the client
-//! offers it again.
+//! So a region counts whole during its connection. Afterwards its file's allocated pages count,
+//! until inotify reports the file's destruction or the client offers it again.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +12,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use rustix::fs::fstat;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::param::page_size;
 
@@ -45,6 +46,8 @@ struct Charge {
     /// The network namespace of the pod that offered the file first.
     pod: PathBuf,
     bytes: u64,
+    /// The number of regions that map the file.
+    regions: usize,
 }
 
 impl Ledger {
@@ -81,8 +84,9 @@ impl Budget {
         self.ledger().used()
     }
 
-    /// Charges `pod` for the first `size` bytes of a memfd, before the agent touches them.
-    pub(super) fn charge(&self, pod: &Path, file: BorrowedFd<'_>, size: u64) -> io::Result<()> {
+    /// Charges `pod` for the first `size` bytes of a memfd, before the agent touches them. Returns
+    /// the key for [`release_region`](Self::release_region).
+    pub(super) fn charge(&self, pod: &Path, file: BorrowedFd<'_>, size: u64) -> io::Result<i32> {
         let ledger = &mut *self.ledger();
         let used = ledger.used();
         let inotify = match &mut ledger.inotify {
@@ -97,25 +101,37 @@ impl Budget {
         let owner = known.map_or(pod, |it| &it.pod);
         let own_files = ledger.files.values().filter(|it| it.pod == owner);
         let own_bytes = own_files.clone().map(|it| it.bytes).sum::<u64>();
-        let refusal = if known.is_some() && added == 0 {
-            return Ok(());
-        } else if known.is_none() && own_files.count() >= MAX_FILES {
+        let refusal = if known.is_none() && own_files.count() >= MAX_FILES {
             "the pod's open memfds exceed 32"
         } else if added > self.limit / BUDGET_SHARES - own_bytes {
             "the pod's open memfds exceed a quarter of memif.memory_mb"
-        } else if used + own_bytes + 2 * added > self.limit {
+        } else if added > 0 && used + own_bytes + 2 * added > self.limit {
             // A pod leaves as much as it takes, so a few large ones cannot shut out the small ones.
             "the pod's open memfds exceed half of the free memif.memory_mb"
         } else {
-            let pod = pod.to_owned();
-            let charge = ledger.files.entry(watch);
-            charge.or_insert(Charge { pod, bytes: 0 }).bytes += added;
-            return Ok(());
+            let charge = ledger.files.entry(watch).or_insert_with(|| Charge {
+                pod: pod.to_owned(),
+                bytes: 0,
+                regions: 0,
+            });
+            charge.bytes += added;
+            charge.regions += 1;
+            return Ok(watch);
         };
         if known.is_none() {
             inotify::remove_watch(&*inotify, watch)?;
         }
         Err(io::Error::new(io::ErrorKind::QuotaExceeded, refusal))
+    }
+
+    /// Ends a region that the agent no longer touches. Its file's holes then cost nothing.
+    pub(super) fn release_region(&self, watch: i32, file: BorrowedFd<'_>) {
+        if let Some(charge) = self.ledger().files.get_mut(&watch) {
+            charge.regions -= 1;
+            if let (0, Ok(stat)) = (charge.regions, fstat(file)) {
+                charge.bytes = charge.bytes.min(stat.st_blocks.unsigned_abs() * 512);
+            }
+        }
     }
 
     /// Charges for `tables` lease tables. Returns the number of slots in each, and the total bytes.

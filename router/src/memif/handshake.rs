@@ -30,7 +30,7 @@ impl Disconnect {
     }
 }
 
-/// One connection's state. Its lease tables count in the budget until it is dropped.
+/// One connection's state. It holds its part of the budget until it is dropped.
 pub(super) struct Handshake<'a> {
     budget: &'a Budget,
     /// The pod's network namespace.
@@ -38,6 +38,8 @@ pub(super) struct Handshake<'a> {
     pub(super) region_bytes: u64,
     lease_bytes: u64,
     pub(super) client: Option<String>,
+    /// The regions' files, each with its key in the budget.
+    files: Vec<(i32, OwnedFd)>,
     regions: Vec<Region>,
     /// The regions, once a ring has been added.
     shared: Option<Arc<[Region]>>,
@@ -53,6 +55,7 @@ impl<'a> Handshake<'a> {
             region_bytes: 0,
             lease_bytes: 0,
             client: None,
+            files: Vec::new(),
             regions: Vec::new(),
             shared: None,
             from_client: Vec::new(),
@@ -85,7 +88,7 @@ impl<'a> Handshake<'a> {
                 ));
             }
             (Message::AddRegion { index, size }, Some(file), true) if self.shared.is_none() => {
-                self.add_region(index, size, &file)?;
+                self.add_region(index, size, file)?;
             }
             (
                 Message::AddRing {
@@ -138,7 +141,7 @@ impl<'a> Handshake<'a> {
         slots
     }
 
-    fn add_region(&mut self, index: u16, size: u64, file: &OwnedFd) -> Result<(), Disconnect> {
+    fn add_region(&mut self, index: u16, size: u64, file: OwnedFd) -> Result<(), Disconnect> {
         if index >= MAX_REGIONS || usize::from(index) != self.regions.len() {
             return Err(Disconnect::new(
                 "bad-region",
@@ -148,13 +151,14 @@ impl<'a> Handshake<'a> {
         let region = Region::map(file.as_fd(), size);
         let region = region.map_err(|e| Disconnect::new("bad-region", e))?;
         let charged = self.budget.charge(self.pod, file.as_fd(), size);
-        charged.map_err(|e| match e.kind() {
+        let key = charged.map_err(|e| match e.kind() {
             ErrorKind::QuotaExceeded => Disconnect::new("over-budget", e),
             _ => Disconnect::new(
                 "set-up-failed",
                 format!("cannot watch a region (see the sysctls fs.inotify.*): {e}"),
             ),
         })?;
+        self.files.push((key, file));
         self.region_bytes += size;
         self.regions.push(region);
         Ok(())
@@ -163,6 +167,9 @@ impl<'a> Handshake<'a> {
 
 impl Drop for Handshake<'_> {
     fn drop(&mut self) {
+        for (key, file) in &self.files {
+            self.budget.release_region(*key, file.as_fd());
+        }
         self.budget.release_leases(self.lease_bytes);
     }
 }

@@ -151,9 +151,13 @@ fn large_clients_leave_room_and_pay_for_their_leases() {
 
 #[test]
 fn a_memfd_counts_once_and_until_it_is_destroyed() {
-    let budget = Budget::new(256 << 20);
-    for (size, fitting) in [(16 << 20, 4), (1, 32)] {
+    let budget = Budget::new(16 << 20);
+    // The agent cannot have touched the holes of a file.
+    for (size, filled, fitting) in [(1 << 20, 1 << 20, 4), (1 << 20, 1, 32)] {
         let mut kept: Vec<_> = (0..40).map(|_| sealed_memory(size).unwrap()).collect();
+        for file in &kept {
+            file.write_all_at(&vec![1; filled], 0).unwrap();
+        }
         let accepts = |pod, file: &File| offer(&budget, pod, file, size).is_some();
         assert_eq!(kept.iter().filter(|it| accepts("a", it)).count(), fitting);
         assert!(accepts("a", &kept[0]), "the same file again");

@@ -189,7 +189,8 @@ impl Scene {
         };
         let connect_and_keep = || {
             let RawClient { socket, memory, .. } = self.connect(&offer);
-            memory.write_all_at(b"own data", 1 << 20).unwrap();
+            let own = b"own data".repeat(23 << 17);
+            memory.write_all_at(&own, 1 << 20).unwrap();
             self.expect_disconnect("closed", || drop(socket));
             memory
         };
