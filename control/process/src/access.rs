@@ -19,7 +19,7 @@ const DEFAULT_TOKEN_FILE: &str = "/etc/viaduct-metrics/token";
 /// The length below which a token could be guessed.
 const MIN_TOKEN_LENGTH: usize = 16;
 
-/// What a client may read.
+/// A client's access level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Everything.

@@ -27,7 +27,7 @@ const MAX_DEPTH: usize = 8;
 /// The bytes at the start of a payload that hold a tunnel's headers and the inner length field.
 /// ERSPAN with two VLAN tags needs 60.
 const WINDOW: usize = 64;
-/// The same for Geneve, whose options can take 252 bytes (RFC 8926, section 3.4).
+/// The window for Geneve, whose options can take 252 bytes (RFC 8926, section 3.4).
 const GENEVE_WINDOW: usize = 320;
 /// Geneve's protocol type for an Ethernet frame.
 const TRANSPARENT_ETHERNET: u16 = 0x6558;

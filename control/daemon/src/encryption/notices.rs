@@ -1,8 +1,8 @@
 //! Advertises hostPorts through the tunnel, to peers known from static routes or manifests.
 //!
 //! A notice is a UDP datagram for the peer's WireGuard port, inside WireGuard. The peer's tc
-//! program stores it in a BPF map and drops it, so no firewall needs a rule, and an older release
-//! ignores it. Notices are repeated instead of acknowledged, which also covers a peer's reboot.
+//! program stores it in a BPF map and drops it, so no firewall needs a rule. Notices are repeated
+//! instead of acknowledged, which also covers a peer's reboot.
 
 use std::collections::BTreeMap;
 use std::io;
