@@ -26,7 +26,7 @@ pub use addr::{MacAddr, ParseMacError, Vni, VtepMacs};
 pub use fragment::Fragments;
 pub use ip::{Fragment, HopLimitExceeded, IpPacket, ParseError, decrement_hop_limit};
 pub use nat::apply_nat;
-pub use nested::{NestedChecksumResult, finish_all, finish_nested, may_encapsulate};
+pub use nested::{MIN_TUNNEL_PAYLOAD, finish_all, finish_nested, may_encapsulate};
 pub use outer::{OuterError, OuterHeaders, is_valid_outer_checksum};
 pub use partial::{ChecksumOutcome, finish_partial};
 pub use tunnel::{TooLong, Tunnel, TunnelParams, patch_v4, patch_v6, write_checksum6};

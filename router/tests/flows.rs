@@ -385,15 +385,17 @@ fn partial_inside() -> IngressFrame {
 fn nested_tunnel_checksum_is_completed_for_every_packet() {
     let (_publisher, reader) = node(1, true);
     let packet = partial_inside();
-    // The flow starts with a frame that is not IP, or with an ordinary socket's datagram.
+    // The flow starts with a frame that is not IP, or with a socket's datagram, whose checksum
+    // is complete or partial.
     let mut not_ip = partial_inside();
     not_ip.bytes[ETHERNET + 36..].fill(0xff);
+    let complete = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
     let mut ordinary = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
     let p = IpPacket::parse(&ordinary.bytes[ETHERNET..], 0x0800).unwrap();
     let mark = fold(pseudo_header(p.src, p.dst, p.protocol, p.len - p.l4_offset));
     ordinary.bytes[ETHERNET + 26..ETHERNET + 28].copy_from_slice(&mark.to_be_bytes());
     let mut state = WorkerState::new(0);
-    for first in [not_ip, ordinary] {
+    for first in [not_ip, complete, ordinary] {
         state = WorkerState::new(64);
         assert_eq!(compare(&reader, &mut state, &first), 1);
         assert_eq!(compare(&reader, &mut state, &packet), 0, "from the cache");

@@ -22,6 +22,8 @@ use crate::ip::{Fragment, IpPacket, SCTP, TCP, UDP};
 use crate::layout::{ipv4, ipv6, udp};
 use crate::partial::{ChecksumOutcome, finish_partial, is_partial};
 
+/// The length of the shortest inner packet that has a checksum to complete.
+pub const MIN_TUNNEL_PAYLOAD: usize = ipv4::HEADER_LEN + udp::HEADER_LEN;
 /// Linux sends a packet through at most eight nested tunnels (`XMIT_RECURSION_LIMIT`).
 const MAX_DEPTH: usize = 8;
 /// The bytes at the start of a payload that hold a tunnel's headers and the inner length field.
@@ -34,46 +36,20 @@ const TRANSPARENT_ETHERNET: u16 = 0x6558;
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 
-/// The result of [`finish_all`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NestedChecksumResult {
-    /// Whether a partial checksum was found and completed, at any depth.
-    pub finished: bool,
-    /// Whether the packet may belong to a tunnel, even if it has no partial inner checksum itself.
-    pub may_be_tunnel: bool,
-}
-
 /// Completes the checksum that the sending kernel left partial for offload. That checksum can
-/// belong to the packet itself, or to a packet nested in it at any depth.
+/// belong to the packet itself, or to a packet nested in it at any depth. Returns whether it has
+/// found one.
 #[inline(always)]
 #[allow(
     clippy::inline_always,
     reason = "a call between stages copies what was parsed, at a third of a packet's time (./dev bench pipeline)"
 )]
-pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> NestedChecksumResult {
+pub fn finish_all(ip: &mut [u8], packet: &IpPacket) -> bool {
     let payload = tunnel_payload(packet).and_then(|range| ip.get(range));
-    let payload = payload.unwrap_or_default();
-    if may_encapsulate(payload) {
-        return NestedChecksumResult {
-            finished: finish_nested(ip),
-            may_be_tunnel: true,
-        };
+    if payload.is_some_and(may_encapsulate) {
+        return finish_nested(ip);
     }
-    NestedChecksumResult {
-        may_be_tunnel: starts_ethernet_tunnel(payload),
-        finished: finish_partial(ip, packet) == ChecksumOutcome::Finished,
-    }
-}
-
-/// Returns whether a payload starts like VXLAN, Geneve or GRE with an Ethernet frame, which need
-/// not hold an IP packet.
-#[inline]
-fn starts_ethernet_tunnel(payload: &[u8]) -> bool {
-    let [t0, t1] = TRANSPARENT_ETHERNET.to_be_bytes();
-    payload.first_chunk().is_some_and(|start| match *start {
-        [0x08 | 0x0c | 0x88, _, _, _, _, _, _, 0] => true,
-        [_, _, a, b, _, _, c, d] => [a, b] == [t0, t1] || [c, d] == [t0, t1],
-    })
+    finish_partial(ip, packet) == ChecksumOutcome::Finished
 }
 
 /// Like [`finish_all`], for a packet that has not been parsed.
@@ -89,7 +65,7 @@ pub fn finish_nested(ip: &mut [u8]) -> bool {
 #[allow(clippy::inline_always, reason = "as with finish_all")]
 #[expect(clippy::cast_possible_truncation, reason = "IP lengths have 16 bits")]
 pub fn may_encapsulate(payload: &[u8]) -> bool {
-    if payload.len() < ipv4::HEADER_LEN + udp::HEADER_LEN {
+    if payload.len() < MIN_TUNNEL_PAYLOAD {
         return false;
     }
     // A length field plus its own offset is constant, wherever the header starts.

@@ -132,7 +132,7 @@ fn encapsulate(variant: u8, v6: bool, with_sum: bool, ip: &[u8]) -> Vec<u8> {
 }
 
 fn finish(bytes: &mut [u8]) -> bool {
-    finish_all(bytes, &parse(bytes).unwrap()).finished
+    finish_all(bytes, &parse(bytes).unwrap())
 }
 
 /// Returns the checksum that a sender with offload leaves in a packet.

@@ -4,18 +4,21 @@ use viaduct_encap::ethernet::HEADER_LEN as ETHERNET;
 use viaduct_encap::layout::ipv4::{self, HEADER_LEN as IPV4, VERSION_IHL};
 use viaduct_encap::layout::over_v4::{IP, PACKET as TUNNEL, UDP, VXLAN};
 use viaduct_encap::layout::{ethernet, udp};
-use viaduct_encap::{checksum, is_valid_outer_checksum, patch_v4};
+use viaduct_encap::{MIN_TUNNEL_PAYLOAD, checksum, is_valid_outer_checksum, patch_v4};
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-use super::checksums::FlowChecksums;
 use super::key::{FlowCacheKey, read_at};
-use super::{CacheEntry, ForwardingDecision, IngressSide};
+use super::{CacheEntry, ForwardingDecision, IngressSide, checksums};
 use crate::frame::Frame;
 
 /// The number of bytes that VXLAN encapsulation adds to an IP packet.
 #[expect(clippy::cast_possible_truncation, reason = "50")]
 const TUNNEL_OVERHEAD: u16 = (TUNNEL - IP) as u16;
+
+/// The length of the shortest IP packet that holds a tunnel.
+#[expect(clippy::cast_possible_truncation, reason = "56")]
+const MIN_TUNNEL_LEN: u16 = (IPV4 + udp::HEADER_LEN + MIN_TUNNEL_PAYLOAD) as u16;
 
 /// The cached forwarding decision for one flow. Occupies two cache lines.
 #[derive(Clone, Copy, Debug, FromZeros)]
@@ -38,7 +41,7 @@ pub(crate) struct FlowCacheEntry {
     header_len: u8,
     /// Offset of the transport checksum from the start of the IP header.
     checksum_offset: u8,
-    checksums: FlowChecksums,
+    may_be_tunnel: bool,
     /// Padding, so that `header` starts on the second cache line.
     _padding: u8,
     header: [u8; TUNNEL],
@@ -84,7 +87,8 @@ impl CacheEntry for FlowCacheEntry {
             pseudo_header: key.pseudo_header(),
             header_len: u8::try_from(header_len).ok()?,
             checksum_offset: checksum_at,
-            checksums: decision.checksums,
+            may_be_tunnel: decision.has_offloads
+                && usize::from(checksum_at) == IPV4 + udp::CHECKSUM,
             _padding: 0,
             header,
         })
@@ -132,9 +136,16 @@ impl CacheEntry for FlowCacheEntry {
             put(headers, 0, read_at::<ETHERNET, _>(&self.header, 0));
             decrement_ttl::<ETHERNET, _>(headers);
         }
-        if !self.checksums.are_complete(is_partial)
+        let may_be_tunnel = length >= MIN_TUNNEL_LEN && self.may_be_tunnel;
+        if (is_partial || may_be_tunnel)
             && let Some(ip) = packet.get_mut(header_len..)
-            && (self.checksums).finish(ip, IPV4, field.wrapping_sub(IPV4), is_partial)
+            && checksums::finish(
+                ip,
+                IPV4,
+                field.wrapping_sub(IPV4),
+                is_partial,
+                may_be_tunnel,
+            )
         {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }

@@ -6,7 +6,7 @@ use viaduct_encap::{IpPacket, checksum, is_valid_outer_checksum, patch_v6, write
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-use super::checksums::FlowChecksums;
+use super::checksums;
 use super::entry::{decrement_ttl, fixed_outer_sum, fold, outer_end, patch_outer, put};
 use super::ipv6_key::{Ipv6FlowKey, is_ipv6};
 use super::key::{TCP, UDP, read_at};
@@ -32,7 +32,6 @@ pub(crate) struct Ipv6FlowEntry {
     ip_header_len: u8,
     /// The offset of the checksum in the transport header.
     checksum_offset: u8,
-    checksums: FlowChecksums,
     /// All headers that precede the inner IP packet at egress.
     header: [u8; over_v6::PACKET],
 }
@@ -84,7 +83,6 @@ impl CacheEntry for Ipv6FlowEntry {
             header_len: u8::try_from(header_len).ok()?,
             ip_header_len: u8::try_from(inner.l4_offset).ok()?,
             checksum_offset: u8::try_from(checksum_offset).ok()?,
-            checksums: decision.checksums,
             header,
         })
     }
@@ -129,9 +127,7 @@ impl CacheEntry for Ipv6FlowEntry {
             decrement_ttl::<0, { ipv4::HEADER_LEN }>(ip.first_chunk_mut()?);
         }
         let is_partial = u16::from_be_bytes(checksum) == partial;
-        if !self.checksums.are_complete(is_partial)
-            && self.checksums.finish(ip, l4_at, field, is_partial)
-        {
+        if checksums::finish(ip, l4_at, field, is_partial, field == udp::CHECKSUM) {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         self.write_headers(packet, length)?;

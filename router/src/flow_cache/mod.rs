@@ -35,7 +35,6 @@ use std::hint::black_box;
 use viaduct_fib::PortId;
 use zerocopy::FromZeros;
 
-pub(crate) use self::checksums::FlowChecksums;
 pub(crate) use self::entry::FlowCacheEntry;
 pub(crate) use self::ipv6_entry::Ipv6FlowEntry;
 pub(crate) use self::ipv6_key::{Ipv6FlowKey, has_ipv6, is_ipv6};
@@ -125,7 +124,8 @@ pub(crate) struct ForwardingDecision {
     /// Whether the decision can be cached, which is the case if it depends only on the flow key and
     /// the FIB.
     pub(crate) cacheable: bool,
-    pub(crate) checksums: FlowChecksums,
+    /// Whether the sender may leave checksums partial. A memif client cannot.
+    pub(crate) has_offloads: bool,
 }
 
 /// The cached forwarding decision for one flow.

@@ -8,7 +8,7 @@ use viaduct_fib::{Fib, NetworkId, NextHopState, Port, PortId, select_path};
 use super::parse::InnerPacket;
 use super::{DEFAULT_NETWORK, Exception, StageResult, Verdict, WorkerState};
 use crate::drop_reason::DropReason;
-use crate::flow_cache::{FlowChecksums, ForwardingDecision};
+use crate::flow_cache::ForwardingDecision;
 use crate::frame::Frame;
 
 /// The result of a route lookup: a local pod or a tunnel to another node.
@@ -79,13 +79,13 @@ pub(super) fn transmit(
         return Err(too_big(inner, mtu));
     }
     decrement_ttl(frame, inner.network)?;
-    let checksums = finish_checksum(state, frame.packet(), &inner.ip);
+    finish_checksum(state, frame.packet(), &inner.ip);
     let egress = write_link_headers(frame, inner, path)?;
     Ok(ForwardingDecision {
         egress,
         mtu,
         cacheable: true,
-        checksums,
+        has_offloads: true,
     })
 }
 
@@ -120,16 +120,10 @@ fn too_big(inner: &InnerPacket, mtu: u16) -> Verdict {
 /// Completes the transport checksums that the sender left for checksum offload. If the sender runs
 /// its own tunnel, this includes the checksums of the packets inside that tunnel.
 #[inline(always)]
-pub(super) fn finish_checksum(
-    state: &mut WorkerState,
-    ip: &mut [u8],
-    packet: &IpPacket,
-) -> FlowChecksums {
-    let result = viaduct_encap::finish_all(ip, packet);
-    if result.finished {
+pub(super) fn finish_checksum(state: &mut WorkerState, ip: &mut [u8], packet: &IpPacket) {
+    if viaduct_encap::finish_all(ip, packet) {
         state.checksums_finished = state.checksums_finished.saturating_add(1);
     }
-    result.into()
 }
 
 #[inline(always)]

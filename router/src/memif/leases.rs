@@ -20,8 +20,8 @@ use super::flow_id::{FlowId, PlainPacket, steady_ipv4};
 use super::port::MemifPort;
 use crate::bpf::{LeaseProgram, LeaseRequest};
 use crate::flow_cache::{
-    CacheEntry, FlowCacheEntry, FlowCacheKey, FlowChecksums, ForwardingDecision, IngressSide, WAYS,
-    first_match, hash_frame,
+    CacheEntry, FlowCacheEntry, FlowCacheKey, ForwardingDecision, IngressSide, WAYS, first_match,
+    hash_frame,
 };
 use crate::forward::{ADMISSION_HEADER_LEN, Admission};
 use crate::frame::Frame;
@@ -280,7 +280,7 @@ impl Leases {
             egress,
             mtu: lease.max_len,
             cacheable: true,
-            checksums: FlowChecksums::Complete,
+            has_offloads: false,
         };
         lease.shortcut = FlowCacheEntry::new::<S>(grant.key?, self.stamp, decision, rewritten)?;
         lease.ring = ring();
