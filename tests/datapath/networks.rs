@@ -1,10 +1,13 @@
 //! Checks that overlay networks with overlapping addresses stay isolated on every datapath.
 
+use std::net::UdpSocket;
+use std::time::Duration;
+
 use viaduct_api::routes::RouteState;
 
 use crate::common::{
-    AgentSetup, Namespace, Node, PayloadListener, Pod, TestAgent, TestAttachMode, Testbed,
-    vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Namespace, Node, PayloadListener, Pod, TestAgent, TestAttachMode,
+    Testbed, assert_ordered_burst, vtep_mac, wait_for,
 };
 
 /// Two nodes with two pods each. One pod is in the default network and the other is in the network
@@ -39,6 +42,10 @@ fn red_network_config(n: u8) -> String {
 
 impl TwoNetworkRig {
     fn new() -> Self {
+        Self::with_workers(AgentSetup::default().workers)
+    }
+
+    fn with_workers(workers: &str) -> Self {
         let mut bed = Testbed::new();
         let nodes = [bed.node(1, 1), bed.node(2, 1)];
         let [a, b] = &nodes;
@@ -49,6 +56,7 @@ impl TwoNetworkRig {
             let more = red_network_config(node.n);
             let setup = AgentSetup {
                 more: &more,
+                workers,
                 ..AgentSetup::default()
             };
             bed.agent_with(node, pods, &[(peer, &vtep_mac(peer))], &setup)
@@ -248,4 +256,24 @@ fn ndp_cannot_escape_a_network() {
     red.ping("fe80::1%eth0", 1, 56);
     let neighbours = red.run("ip -6 neighbour show dev eth0");
     assert!(neighbours.contains("lladdr"), "{neighbours}");
+}
+
+#[test]
+fn fragments_keep_their_order_in_an_additional_network() {
+    let rig = TwoNetworkRig::with_workers(LONG_HEARTBEAT);
+    let [client, server] = &rig.red;
+    for address in [server.v4(), server.v6()] {
+        client.namespace.await_ping(&address);
+        for (port, agent) in (5000..).zip(&rig.agents) {
+            let bind = |pod: &Pod| {
+                pod.namespace
+                    .enter(|| UdpSocket::bind(("::", port)))
+                    .unwrap()
+            };
+            let (from, to) = (bind(client), bind(server));
+            to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            from.connect((&*address, port)).unwrap();
+            assert_ordered_burst(&format!("to {address}, {port}"), agent, &from, &to, 3000);
+        }
+    }
 }

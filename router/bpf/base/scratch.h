@@ -44,7 +44,7 @@ struct scratch {
 		__u8 flags, action, handler, has_nat;
 		__u8 is_nat_counted; // the packet is in the `nat_packets` of the entry at `ref`
 		__u8 to_cluster; // TRACK_BETWEEN_PODS if steering finds the destination in the cluster
-		bool is_udp_fragment; // set by steering
+		bool is_fragmented_udp; // a fragment, or a datagram that is too big for its path
 	} flow;
 	__u64 detour_ns; // when a flow last began a detour on this CPU (tc_tunnel.h)
 	__u32 fragment_worker; // the worker of this CPU's last first fragment (flow_handover.h)

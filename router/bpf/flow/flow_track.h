@@ -34,7 +34,7 @@ static __always_inline void begin_packet(void)
 	if (!scratch->udp.is_second_pass)
 		scratch->flow.action = scratch->flow.handler = scratch->flow.has_nat = 0;
 	scratch->udp.is_second_pass = scratch->flow.is_nat_counted = false;
-	scratch->flow.is_udp_fragment = false;
+	scratch->flow.is_fragmented_udp = false;
 }
 
 static __always_inline bool is_tracked(void)

@@ -17,7 +17,6 @@ volatile const __u32 has_fast_path = 1;
 volatile const __u32 native_routing = 0;
 
 // These limits must match router/fib/src/ids.rs.
-#define MAX_NETWORKS 1024
 #define MAX_PORTS 4096
 #define MAX_NEXT_HOPS 65536
 
@@ -74,8 +73,6 @@ struct prefix_lengths {
 
 // Maps an ifindex to a port ID.
 DEFINE_MAP_NO_PREALLOC(links, BPF_MAP_TYPE_HASH, MAX_PORTS, __u32, __u32);
-// Keyed by VNI.
-DEFINE_MAP_NO_PREALLOC(vnis, BPF_MAP_TYPE_HASH, MAX_NETWORKS, __u32, struct network_entry);
 // Maps a local pod's address to its port ID.
 DEFINE_MAP_NO_PREALLOC(locals, BPF_MAP_TYPE_HASH, 65536, struct local_address_key, __u32);
 // Maps a remote prefix, per network ID, to a next hop ID. A longest-prefix match takes one lookup

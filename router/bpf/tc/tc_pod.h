@@ -28,14 +28,17 @@ static __always_inline int nat_from_pod(struct __sk_buff *skb, struct scratch *s
 	return ret;
 }
 
-// A follower that is too big for its path needs fragmentation or an ICMP error, like any packet.
-__noinline int check_follower_path(__u32 hop_id)
+// Notes a packet that is too big for its path. Even a follower then needs fragmentation or an ICMP
+// error.
+__noinline int check_path(__u32 hop_id)
 {
 	struct scratch *scratch = get_scratch();
 	struct tunnel_egress egress;
 
-	if (scratch && !lookup_egress(&scratch->pkt, hop_id, scratch->wire_len, &egress))
+	if (scratch && !lookup_egress(&scratch->pkt, hop_id, scratch->wire_len, &egress)) {
 		scratch->flow.action = FLOW_FORWARD;
+		note_too_big(scratch);
+	}
 	return 0;
 }
 
@@ -50,6 +53,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	struct scratch *scratch = get_scratch();
 	struct packet_info *pkt;
 	__u32 flags;
+	int ret;
 
 	if (!scratch)
 		return TC_ACT_UNSPEC;
@@ -79,19 +83,27 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return nat_from_pod(skb, scratch, &src, mode);
 	}
 	dst = lookup_port(dst_route.type == ROUTE_LOCAL ? dst_route.id : UNDERLAY_PORT);
-	if (!dst.port || (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode)))
+	if (!dst.port)
 		return TC_ACT_UNSPEC;
+	if (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode)) {
+		if (scratch->wire_len > dst.port->mtu)
+			note_too_big(scratch);
+		return TC_ACT_UNSPEC;
+	}
 	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
 	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);
 	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS | TRACK_FOR_NAT) != FLOW_FORWARD) {
 		if (scratch->flow.action == FLOW_FOLLOWS && dst.id == UNDERLAY_PORT)
-			check_follower_path(dst_route.id);
+			check_path(dst_route.id);
 		return scratch->flow.action == FLOW_NAT_REPLY ? nat_from_pod(skb, scratch, &src, mode) :
 								TC_ACT_UNSPEC;
 	}
-	if (dst.id == UNDERLAY_PORT)
-		return forward_to_node(skb, pkt, &src, dst_route.id, scratch->wire_len, mode);
-	return deliver(skb, pkt, src.id, &dst);
+	if (dst.id != UNDERLAY_PORT)
+		return deliver(skb, pkt, src.id, &dst);
+	ret = forward_to_node(skb, pkt, &src, dst_route.id, scratch->wire_len, mode);
+	if (ret == TC_ACT_UNSPEC)
+		check_path(dst_route.id);
+	return ret;
 }
 
 // Steers a pod's packet that the fast path did not forward. Returns an `enum verdict`.

@@ -9,8 +9,8 @@
 #include "tc_skb.h"
 
 // The longest time that a packet takes through the kernel's VXLAN device. It waits only in the
-// queues of one softirq.
-#define VXLAN_DEVICE_TRANSIT_NS 4000000
+// queues of one softirq, during which the coarse clock can advance by a tick of up to 10 ms.
+#define VXLAN_DEVICE_TRANSIT_NS 12000000
 
 #define DECAP_FLAGS (BPF_F_ADJ_ROOM_FIXED_GSO | (has_7_3 ? DECAP_L4_UDP : 0))
 
@@ -34,7 +34,8 @@ static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
 	return false;
 }
 
-// Returns whether the flow of `scratch->pkt` has just taken a detour, or `starts` one.
+// Returns whether the flow of `scratch->pkt` has just taken a detour, or `starts` one. A UDP flow's
+// detour lasts until it pauses, because its receiver does not restore the order.
 __noinline int is_on_detour(__u32 starts)
 {
 	struct scratch *scratch = get_scratch();
@@ -47,9 +48,13 @@ __noinline int is_on_detour(__u32 starts)
 	bucket = *(__u32 *)scratch->pkt.ports ^ ((__u32 *)&scratch->pkt.saddr)[3];
 	bucket = (bucket * HASH_MULTIPLIER >> 32) % FLOW_BUCKETS;
 	detour_ns = bpf_map_lookup_elem(&last_detour, &bucket);
-	if (detour_ns && starts)
+	if (!detour_ns)
+		return true;
+	if (!starts && scratch->now_ns - *detour_ns >= VXLAN_DEVICE_TRANSIT_NS)
+		return false;
+	if (starts || scratch->pkt.protocol == IPPROTO_UDP)
 		*detour_ns = scratch->detour_ns = scratch->now_ns;
-	return !detour_ns || scratch->now_ns - *detour_ns < VXLAN_DEVICE_TRANSIT_NS;
+	return true;
 }
 
 // Returns whether the kernel's VXLAN device has to decapsulate `scratch->pkt`. That applies to a GRO

@@ -212,7 +212,7 @@ __noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	verdict = steer_from_underlay(&view, dev, upcall_via_veth);
 	scratch = get_scratch();
-	if (verdict == VERDICT_PASS && scratch && scratch->flow.is_udp_fragment)
+	if (verdict == VERDICT_PASS && scratch && scratch->flow.is_fragmented_udp)
 		is_on_detour(true);
 	if (needs_trace(verdict))
 		trace_load_skb(skb, TRACE_UNDERLAY);

@@ -70,7 +70,8 @@ static __always_inline bool fits_path(const struct packet_info *pkt, __u32 hop_i
 }
 
 // Checks that a worker may forward the packet to `scratch->nat_tuple.daddr`, and returns its
-// `enum admission`. A worker sends no ICMP errors for a policy's or a NATed flow.
+// `enum admission`. A worker sends no ICMP errors for a policy's or a NATed flow, so the result for
+// a packet that is too big is ADMIT_REINJECT.
 static __always_inline enum admission admit_destination(struct scratch *scratch,
 							enum admission admission, bool from_memif)
 {
@@ -81,11 +82,13 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 			     (void *)scratch->nat_tuple.daddr);
 	if (route.type == ROUTE_LOCAL) {
 		port = lookup_port(route.id).port;
-		if (!port || scratch->pkt.length > port->mtu ||
+		if (!port ||
 		    !(port->uses_workers ||
 		      (port->forward_to && (from_memif || scratch->xsk.src_id != UNDERLAY_PORT))))
 			return ADMIT_NONE;
 		scratch->flow.flags |= port->policy_enforced * TRACK_ENFORCED;
+		if (scratch->pkt.length > port->mtu)
+			return ADMIT_REINJECT;
 		if (admission == ADMIT_PLAIN)
 			return port->policy_enforced ? ADMIT_ALLOWED : ADMIT_PLAIN;
 		return port->ifindex == scratch->nat.out_ifindex ? admission : ADMIT_NONE;
@@ -96,10 +99,9 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 	if (admission == ADMIT_PLAIN && !scratch->flow.flags && !from_memif)
 		return ADMIT_PLAIN;
 	port = lookup_port(UNDERLAY_PORT).port;
-	if (!port || !fits_path(&scratch->pkt, route.id) ||
-	    (admission == ADMIT_DNAT && port->ifindex == scratch->nat.out_ifindex))
+	if (!port || (admission == ADMIT_DNAT && port->ifindex == scratch->nat.out_ifindex))
 		return ADMIT_NONE;
-	return admission;
+	return fits_path(&scratch->pkt, route.id) ? admission : ADMIT_REINJECT;
 }
 
 // Like `check_verdict`, but leaves a verdict's age to `schedule_revalidation`.
@@ -152,7 +154,7 @@ static __always_inline bool bypasses_kernel(const struct flow_entry *entry,
 	       (!entry->owner && (scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt)));
 }
 
-// Returns whether steering would leave the fragment in `scratch->pkt` to the kernel.
+// Returns whether steering would leave a fragmented or oversized `scratch->pkt` to the kernel.
 static __always_inline bool kernel_reassembles(const struct flow_entry *entry,
 					       const struct scratch *scratch)
 {
@@ -176,6 +178,7 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 	own = own_end(entry, &scratch->flow.ref);
 	if (own->state < END_OPEN || own->sender != scratch->flow.sender ||
 	    own->vni != scratch->flow.vni || has_lapsed(entry, scratch) ||
+	    (!is_gso && own->stage >= STAGE_FOLLOWING) ||
 	    (scratch->xsk.stage && !may_use_worker(entry, own, &scratch->pkt)) ||
 	    (is_gso && scratch->xsk.may_be_gso && is_gso(ctx)))
 		return ADMIT_NONE;
@@ -187,8 +190,10 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 	}
 	if (admission)
 		admission = admit_destination(scratch, admission, !is_gso);
-	if (is_gso && scratch->pkt.is_fragment)
-		return admission && scratch->xsk.stage && kernel_reassembles(entry, scratch) ?
+	if (admission == ADMIT_REINJECT || (is_gso && scratch->pkt.is_fragment))
+		return is_gso && admission && scratch->xsk.stage &&
+				       scratch->pkt.protocol == IPPROTO_UDP &&
+				       kernel_reassembles(entry, scratch) ?
 			       ADMIT_REINJECT :
 			       ADMIT_NONE;
 	action = admission ? check_policies(entry, scratch, is_evaluated) : FLOW_NEEDS_VERDICT;

@@ -12,7 +12,8 @@
 // once the worker has sent all followers. Meanwhile the other end's ACKs queue behind them, which
 // makes a TCP sender pause. A flow that does not pause moves after MAX_FOLLOWERS all the same.
 //
-// In every mode, the packets after a fragmented UDP datagram follow its fragments in the same way.
+// In every mode, the packets after a fragmented UDP datagram follow its fragments in the same way,
+// whether the sender or a worker makes them.
 //
 // A NATed flow has no followers.
 #ifndef VIADUCT_FLOW_HANDOVER_H
@@ -117,6 +118,12 @@ __noinline int follows_worker(void)
 		end->stage = STAGE_FOLLOWING + stage % MAX_WORKERS;
 	}
 	return true;
+}
+
+// Records that `scratch->pkt` is too big for its path, so that a worker or the kernel may fragment it.
+static __always_inline void note_too_big(struct scratch *scratch)
+{
+	scratch->flow.is_fragmented_udp = scratch->pkt.protocol == IPPROTO_UDP;
 }
 
 // Makes a flow's next packets follow the fragment in `scratch->pkt`. Returns the fragment's worker,

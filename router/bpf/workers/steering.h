@@ -32,6 +32,10 @@ DEFINE_MAP_NO_PREALLOC(cluster, BPF_MAP_TYPE_LPM_TRIE, 65536, struct prefix_key,
 // Viaduct's networks, keyed by VNI. The value is 1 if the network has a kernel fallback.
 DEFINE_MAP(networks, BPF_MAP_TYPE_HASH, 4096, __u32, __u32);
 
+// The networks of the fast path's FIB (fib.h), keyed by VNI.
+#define MAX_NETWORKS 1024
+DEFINE_MAP_NO_PREALLOC(vnis, BPF_MAP_TYPE_HASH, MAX_NETWORKS, __u32, struct network_entry);
+
 // Maps an inner source prefix, per VNI, to the underlay address of the node that owns it.
 DEFINE_MAP_NO_PREALLOC(origins, BPF_MAP_TYPE_LPM_TRIE, 1048576, struct prefix_key, struct ip_addr);
 
@@ -118,11 +122,26 @@ __noinline int source_is_valid(void)
 	return owner && addr_equal(owner, &scratch->origin.vtep);
 }
 
-// Tracks a packet of the default network, unless the fast path has done so. Returns whether the
-// packet has to go to the kernel.
+// Selects the zone of a packet in a network without a kernel fallback. Returns whether to track it,
+// which lets a flow's next packets follow its fragments to the worker.
+__noinline int select_zone(__u32 vni)
+{
+	const struct network_entry *network = bpf_map_lookup_elem(&vnis, &vni);
+	struct scratch *scratch = get_scratch();
+
+	if (!network || !scratch || !scratch->flow.is_fragmented_udp)
+		return false;
+	scratch->flow.ref.key.zone = network->id;
+	if (network->id)
+		scratch->flow.to_cluster = 0;
+	return true;
+}
+
+// Tracks a packet, unless the fast path has done so. Returns whether the packet has to go to the
+// kernel.
 static __always_inline bool track_steered(const struct packet_view *view, struct scratch *scratch,
 					  void *ip, __be16 ethertype, __u32 sender, __u32 vni,
-					  bool to_worker)
+					  __u32 network_vni, bool has_kernel_fallback, bool to_worker)
 {
 	struct packet_info *pkt = &scratch->pkt;
 
@@ -135,13 +154,17 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 			return false;
 		discount_damaged_rst(ip, view->end, pkt);
 		measure_segments(pkt, view->gso_size);
-		scratch->flow.is_udp_fragment = pkt->is_fragment && pkt->protocol == IPPROTO_UDP;
+		scratch->flow.is_fragmented_udp |= pkt->is_fragment && pkt->protocol == IPPROTO_UDP;
+		if (!has_kernel_fallback && !select_zone(network_vni))
+			return false;
 		if (pkt->l4_hlen && !flow_track(scratch->flow.to_cluster | TRACK_UNVERIFIED) &&
 		    source_is_valid())
 			flow_track(scratch->flow.to_cluster);
-		if (may_need_conntrack(pkt))
+		if (has_kernel_fallback && may_need_conntrack(pkt))
 			return true;
 	}
+	if (!has_kernel_fallback)
+		return false;
 	if (scratch->flow.action == FLOW_NAT_REPLY)
 		return true;
 	// A worker would get a BIG TCP packet in segments. Neither case may open a node that fails closed.
@@ -223,9 +246,8 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	is_local = (bpf_map_lookup_elem(&pods, &pod) || is_follower(view, scratch)) &&
 		   !(is_tcp && *has_kernel_fallback && !bpf_map_lookup_elem(&cluster, &inner_src));
 	scratch->flow.to_cluster = TRACK_BETWEEN_PODS;
-	if (*has_kernel_fallback &&
-	    track_steered(view, scratch, inner + 1, inner->h_proto, node_number(&scratch->origin.vtep),
-			  pod.vni, is_local))
+	if (track_steered(view, scratch, inner + 1, inner->h_proto, node_number(&scratch->origin.vtep),
+			  pod.vni, pod.vni, *has_kernel_fallback, is_local))
 		is_local = false;
 	verdict = is_local ? upcall(view, dev) : VERDICT_PASS;
 	if (verdict != VERDICT_PASS)
@@ -286,8 +308,8 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 			    is_follower(view, scratch);
 		if (!in_cluster)
 			scratch->flow.to_cluster = 0;
-		if (!dev->no_kernel_fallback &&
-		    track_steered(view, scratch, ip4, ethertype, view->ifindex, 0, to_worker))
+		if (track_steered(view, scratch, ip4, ethertype, view->ifindex, 0, dev->vni,
+				  !dev->no_kernel_fallback, to_worker))
 			to_worker = false;
 		verdict = to_worker ? upcall(view, dev) : VERDICT_PASS;
 		if (verdict != VERDICT_PASS)

@@ -217,7 +217,7 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 		return VERDICT_PASS;
 	worker = scratch->flow.action == FLOW_FOLLOWS ? scratch->flow.leader % MAX_WORKERS :
 							select_worker(skb, dev);
-	if (scratch->flow.is_udp_fragment)
+	if (scratch->flow.is_fragmented_udp)
 		worker = (__u32)lead_with_fragment(worker) % dev->workers;
 	veth = lookup_upcall(worker);
 	beat = lookup_heartbeat(worker);
@@ -234,7 +234,7 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 		flags = UPCALL_FOLLOWER;
 	else if (last_round)
 		*last_round = beat->upcall_round;
-	if (scratch->flow.is_udp_fragment ? can_await_fragment(beat) :
+	if (scratch->flow.is_fragmented_udp ? can_await_fragment(beat) :
 					    flags && !only_acknowledges(&scratch->pkt)) {
 		flags |= UPCALL_AWAITED;
 		count_followers(beat, scratch);

@@ -203,6 +203,12 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
         }
     }
 
+    /// Returns the FIB, the worker's state and the time, for work on a packet outside the pipeline.
+    #[inline(always)]
+    pub(crate) const fn parts(&mut self) -> (&Fib, &mut WorkerState, Tick) {
+        (self.fib, self.state, self.tick)
+    }
+
     /// Looks up a frame's flow and prefetches its cache entry. Call this for every frame in a batch
     /// before forwarding any of them, so that the memory accesses overlap.
     #[inline(always)]

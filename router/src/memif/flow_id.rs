@@ -10,6 +10,8 @@ const TCP_ACK_NUMBER: usize = 8;
 const TCP_FLAGS: usize = 13;
 const ACK: u8 = 0x10;
 const SYN_FIN_RST: u8 = 0x07;
+const MORE_FRAGMENTS: u16 = 0x2000;
+const IPV6_FRAGMENT: u8 = 44;
 
 /// One direction of a flow.
 #[derive(Clone, Copy, Debug, FromZeros)]
@@ -59,7 +61,7 @@ pub(super) struct PlainPacket {
     pub(super) len: u16,
     /// The acknowledgement number, or 0 for UDP.
     pub(super) ack: u32,
-    /// Whether it may change a connection's state, or expires at this node.
+    /// Whether it may change a connection's state, expires at this node, or is a fragment.
     pub(super) needs_tracking: bool,
 }
 
@@ -67,13 +69,27 @@ impl PlainPacket {
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "each caller needs only some fields")]
     pub(super) fn parse(frame: &[u8], vni: u32) -> Option<Self> {
+        Self::read::<false>(frame, vni)
+    }
+
+    /// Like [`parse`](Self::parse), but also reads the flow of a datagram's first fragment.
+    #[inline]
+    pub(super) fn parse_with_first_fragment(frame: &[u8], vni: u32) -> Option<Self> {
+        Self::read::<true>(frame, vni)
+    }
+
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "as for parse")]
+    fn read<const FIRST_FRAGMENT: bool>(frame: &[u8], vni: u32) -> Option<Self> {
+        let mut is_fragment = false;
         let (&[.., kind_high, kind_low], ip) = frame.split_first_chunk::<ETHERNET>()?;
         let mapped = |it| (u64::from(u32::from_le_bytes(it)) << 32 | 0xffff_0000).to_le();
         let (addresses, len, [ttl, protocol], l4) = match [kind_high, kind_low] {
             [8, 0] => {
                 let header = ip.first_chunk::<{ ipv4::HEADER_LEN }>()?;
                 let fragment = u16::from_be_bytes(read_at(header, ipv4::FRAGMENT)) & 0x3fff;
-                if header[0] != ipv4::VERSION_IHL || fragment != 0 {
+                is_fragment = FIRST_FRAGMENT && fragment == MORE_FRAGMENTS;
+                if header[0] != ipv4::VERSION_IHL || (fragment != 0 && !is_fragment) {
                     return None;
                 }
                 let address = |at| mapped(read_at(header, ipv4::SOURCE + at));
@@ -93,9 +109,15 @@ impl PlainPacket {
                 if word(8) == 0 || word(24) == 0 {
                     return None;
                 }
-                let [high, low, protocol, hop_limit] = read_at(header, 4);
+                let [high, low, mut protocol, hop_limit] = read_at(header, 4);
                 let len = u16::from_be_bytes([high, low]).checked_add(40)?;
-                let l4 = ip.get(ipv6::HEADER_LEN..len.into())?;
+                let mut l4 = ip.get(ipv6::HEADER_LEN..len.into())?;
+                if FIRST_FRAGMENT
+                    && protocol == IPV6_FRAGMENT
+                    && let Some((&[next, _, 0, 0..8, ..], rest)) = l4.split_first_chunk::<8>()
+                {
+                    (protocol, l4, is_fragment) = (next, rest, true);
+                }
                 (
                     [word(8), word(16), word(24), word(32)],
                     len,
@@ -116,7 +138,7 @@ impl PlainPacket {
             flow: FlowId { addresses, rest },
             len,
             ack: ack.unwrap_or(0),
-            needs_tracking: ack.is_none() || ttl <= 1,
+            needs_tracking: ack.is_none() || ttl <= 1 || is_fragment,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Caches the flow table's decisions for one client's packets on one worker.
 //!
 //! A *lease* lets the worker forward a flow itself, with its NAT. It ends within a second, with a
-//! SYN, FIN or RST, or when a route, policy, Service or capture changes. Its renewal keeps the flow's
+//! SYN, FIN, RST or fragment, or when a route, policy, Service or capture changes. Its renewal keeps the flow's
 //! entry alive, and reports the packets. The table refuses a renewal whenever the kernel has to see
 //! a packet (`router/bpf/flow/revalidation.h`), which keeps conntrack's entry alive too.
 //!
@@ -292,7 +292,7 @@ impl Leases {
     pub(crate) fn admit<S: IngressSide>(&mut self, frame: &mut Frame<'_>) -> Option<Grant> {
         let bytes = &*frame.packet();
         let (inner, vni) = inner_frame::<S>(bytes)?;
-        let packet = PlainPacket::parse(inner, vni)?;
+        let packet = PlainPacket::parse_with_first_fragment(inner, vni)?;
         let (hash, key) = match packet.flow.addresses {
             [0, ..] => (
                 self.hash_ipv4::<S>(bytes)?,

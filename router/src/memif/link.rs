@@ -161,9 +161,9 @@ pub(crate) struct MemifSender {
 
 impl MemifSender {
     /// Returns whether a frame for the pod goes straight to the client. The ordinary path sorts out
-    /// the others, and enforces a bandwidth limit.
+    /// the others. A pod's packet `needs_veth` under a bandwidth limit, or behind a fragment.
     #[inline]
-    pub(crate) fn accepts(&self, frame: &[u8], is_limited: bool) -> bool {
+    pub(crate) fn accepts(&self, frame: &[u8], needs_veth: bool) -> bool {
         if self.port.is_underlay() {
             return true;
         }
@@ -171,7 +171,7 @@ impl MemifSender {
         frame.first_chunk() == Some(&self.port.config.mac.0)
             && match PlainPacket::parse(frame, 0) {
                 Some(PlainPacket { flow, .. }) => {
-                    !is_limited
+                    !needs_veth
                         && self
                             .port
                             .has_port(flow.protocol_and_vni().0 == UDP, flow.ports()[1])

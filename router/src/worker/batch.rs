@@ -8,7 +8,8 @@ use super::io::{ReceivedPacket, WorkerIo};
 use crate::drop_reason::DropReason;
 use crate::flow_cache::IngressSide;
 use crate::forward::{
-    Admission, Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline, underlay_pipeline,
+    Admission, Exception, Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline,
+    underlay_pipeline,
 };
 use crate::tick::Tick;
 
@@ -95,20 +96,22 @@ fn forward_all<S: IngressSide>(
             None => pipeline.forward(frame, prefetched),
             Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),
         });
-        exceptions = exceptions.saturating_add(apply_verdict(verdict, next, io, deferred).into());
+        let is_exception = apply_verdict(verdict, next, &mut pipeline, io, deferred);
+        exceptions = exceptions.saturating_add(is_exception.into());
     }
     (received, exceptions)
 }
 
-/// Sends, drops or defers a packet. Returns whether it was deferred.
+/// Sends, drops or defers a packet. Returns whether it was an exception.
 #[inline(always)]
 #[expect(
     clippy::inline_always,
     reason = "a call copies the packet's description"
 )]
-pub(super) fn apply_verdict(
+pub(super) fn apply_verdict<S: IngressSide>(
     verdict: Option<Verdict>,
     received: ReceivedPacket,
+    pipeline: &mut Pipeline<'_, S>,
     io: &mut WorkerIo,
     deferred: &mut ExceptionQueue,
 ) -> bool {
@@ -122,7 +125,21 @@ pub(super) fn apply_verdict(
             return false;
         }
         Verdict::Punt(reason) => DeferredWork::Punt(reason),
-        Verdict::Exception(exception) => DeferredWork::Exception(exception),
+        // Later packets of the flow would overtake deferred fragments.
+        Verdict::Exception(Exception::Fragment { network, mtu }) => {
+            let (table, state, tick) = pipeline.parts();
+            deferred.fragment(io, table, state, tick, received, network, mtu);
+            return true;
+        }
+        Verdict::Exception(Exception::IcmpError {
+            network,
+            error,
+            reason,
+        }) => DeferredWork::IcmpError {
+            network,
+            error,
+            reason,
+        },
     };
     deferred.push(io, received, work);
     true

@@ -1,5 +1,5 @@
-//! Packet handling that is deferred until after the hot loop: punts to the kernel, ICMP errors and
-//! fragmentation. A worker handles at most one batch of deferred packets per iteration.
+//! Punts to the kernel, ICMP errors and fragmentation. The first two are deferred until after the hot
+//! loop, and a worker handles at most one batch of them per iteration.
 
 use std::mem;
 use std::sync::Arc;
@@ -31,7 +31,11 @@ struct DeferredPacket {
 
 pub(super) enum DeferredWork {
     Punt(DropReason),
-    Exception(Exception),
+    IcmpError {
+        network: NetworkId,
+        error: IcmpError,
+        reason: DropReason,
+    },
 }
 
 pub(super) struct ExceptionQueue {
@@ -84,16 +88,13 @@ impl ExceptionQueue {
         for DeferredPacket { mut received, work } in waiting.drain(..) {
             match work {
                 DeferredWork::Punt(reason) => self.punt(io, state, received, reason),
-                DeferredWork::Exception(Exception::IcmpError {
+                DeferredWork::IcmpError {
                     network,
                     error,
                     reason,
-                }) => {
+                } => {
                     io.count_drop(received.ingress, reason, &mut received.packet);
                     self.icmp_error(io, table, state, tick, received, network, error);
-                }
-                DeferredWork::Exception(Exception::Fragment { network, mtu }) => {
-                    self.fragment(io, table, state, tick, received, network, mtu);
                 }
             }
         }
@@ -169,7 +170,8 @@ impl ExceptionQueue {
         clippy::too_many_arguments,
         reason = "a worker's parts, borrowed apart"
     )]
-    fn fragment(
+    #[cold]
+    pub(super) fn fragment(
         &mut self,
         io: &mut WorkerIo,
         table: &Fib,

@@ -18,8 +18,13 @@ impl Worker {
         let count = self.io.followers.len();
         while let Some(ingress) = self.io.followers.front().map(|it| it.0.ingress) {
             self.forward_backlog(ingress, tick);
+            self.io.sends_followers = true;
             let awaited = self.forward_run(ingress, tick);
+            self.io.sends_followers = false;
             self.io.flush();
+            if let Some(links) = &self.memif {
+                links.drain_taps(&mut self.io);
+            }
             if let Some(beat) = self.heartbeats.get(self.index) {
                 beat.count_followers(awaited);
             }

@@ -113,6 +113,15 @@ impl MemifLinks {
             .sum()
     }
 
+    /// Delivers the frames that this worker has just sent by the ordinary path, so that no later
+    /// one overtakes them.
+    pub(super) fn drain_taps(&self, io: &mut WorkerIo) {
+        if !self.receivers.is_empty() {
+            let frames = self.read_taps(io);
+            io.count_memif(frames);
+        }
+    }
+
     /// Forwards one client's packets, and returns their number.
     fn serve(&mut self, index: usize, turn: usize, batch: &mut BatchContext<'_>) -> Option<usize> {
         let link = self.receivers.get_mut(index)?;
@@ -218,7 +227,7 @@ fn forward_leased<S: IngressSide>(
         }
         verdict
     });
-    apply_verdict(verdict, received, io, batch.exceptions);
+    apply_verdict(verdict, received, &mut pipeline, io, batch.exceptions);
     None
 }
 

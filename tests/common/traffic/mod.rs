@@ -10,6 +10,7 @@
 
 mod address_echo;
 mod background;
+mod burst;
 mod datagrams;
 mod flow;
 mod flows;
@@ -19,6 +20,7 @@ mod udp_checks;
 
 pub use address_echo::{address_echo_server, observed_source, probe_addresses, reaches};
 pub use background::Background;
+pub use burst::assert_ordered_burst;
 pub use datagrams::{Mesh, Receivers, Sender};
 pub use flow::{Flow, Reply, SMALL, serve_connection};
 pub use flows::{Flows, responders};

@@ -12,7 +12,9 @@ use super::rig::{
     PORT, Rig, TIMEOUT, TRANSPORTS, addresses, bind, deliver, describe, exchange, open, open_all,
     receive, unused_port,
 };
-use crate::common::{Flow, SMALL, TestAttachMode, Transport, socket_address, wait_for};
+use crate::common::{
+    Flow, SMALL, TestAttachMode, Transport, assert_ordered_burst, socket_address, wait_for,
+};
 
 const CLUSTER_IPS: [&str; 2] = ["10.96.0.10", "fd00:96::10"];
 
@@ -24,6 +26,45 @@ fn on_a_default_node() {
 #[test]
 fn in_af_xdp_mode() {
     check_all(TestAttachMode::AfXdp, Leased);
+}
+
+#[test]
+fn fragments_keep_their_order_on_a_default_node() {
+    check_fragment_order(TestAttachMode::FastPath);
+}
+
+#[test]
+fn fragments_keep_their_order_in_af_xdp_mode() {
+    check_fragment_order(TestAttachMode::AfXdp);
+}
+
+fn check_fragment_order(mode: TestAttachMode) {
+    let rig: Rig = Rig::new(mode, 1);
+    let pods = &rig.cluster.pods;
+    let app = (&rig.apps[0].namespace, &pods[0]);
+    let twin = (&rig.apps[1].namespace, &pods[1]);
+    let far = (&pods[3].namespace, &pods[3]);
+    for (ends, name) in [
+        ([app, far], "to far"),
+        ([far, app], "from far"),
+        ([app, twin], "to twin"),
+    ] {
+        for family in 0..2 {
+            let [from, to] = ends
+                .map(|(namespace, pod)| bind(namespace, &addresses(pod)[family], unused_port()));
+            from.connect(to.local_addr().unwrap()).unwrap();
+            wait_for("the client's lease", || {
+                let counts = rig.agent().count_memif(&pods[0], || {
+                    for _ in 0..10 {
+                        deliver(&from, &to, b"request");
+                        deliver(&to, &from, b"reply");
+                    }
+                });
+                counts[Leased as usize][0] >= 9
+            });
+            assert_ordered_burst(&format!("{name}: {from:?}"), rig.agent(), &from, &to, 3000);
+        }
+    }
 }
 
 /// `inbound` is the path of the packets from pods without memif.

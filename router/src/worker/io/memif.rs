@@ -58,7 +58,7 @@ impl WorkerIo {
             return Some(received);
         };
         let frame = frame.packet();
-        if !sender.accepts(frame, rate.is_some()) {
+        if !sender.accepts(frame, rate.is_some() || self.sends_followers) {
             return Some(received);
         }
         if let via @ Some(_) = sender.delegate {

@@ -118,6 +118,8 @@ pub(super) struct WorkerIo {
     destinations: usize,
     /// The followers from the upcall veth, and whether each has to be reported as sent.
     pub(super) followers: VecDeque<(ReceivedPacket, bool)>,
+    /// Whether followers are being sent. They reach a memif client by the path of fragments.
+    pub(super) sends_followers: bool,
     /// The rings to the memif clients by port ID, the IDs in use, and a count of their packets.
     memif: Vec<Option<Box<MemifSender>>>,
     memif_ports: Vec<PortId>,
@@ -152,6 +154,7 @@ impl WorkerIo {
             watching: false,
             destinations: 0,
             followers: VecDeque::with_capacity(BATCH),
+            sends_followers: false,
             memif: (0..ports).map(|_| None).collect(),
             memif_ports: Vec::with_capacity(ports),
             memif_packets: 0,
