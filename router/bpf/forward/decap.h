@@ -196,7 +196,7 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	if (dst_route.type != ROUTE_LOCAL || !decap->dst.port)
 		return false;
 	if (scratch->wire_len > decap->dst.port->mtu)
-		note_too_big(scratch);
+		note_too_big(scratch, eth, end);
 	// Conntrack needs a node's TCP replies (steering.h).
 	if (!src_route.in_cluster && scratch->pkt.protocol == IPPROTO_TCP)
 		return false;

@@ -30,15 +30,16 @@ static __always_inline int nat_from_pod(struct __sk_buff *skb, struct scratch *s
 
 // Notes a packet that is too big for its path. Even a follower then needs fragmentation or an ICMP
 // error.
-__noinline int check_path(__u32 hop_id)
+__noinline int check_path(struct __sk_buff *skb, __u32 hop_id)
 {
 	struct scratch *scratch = get_scratch();
-	struct tunnel_egress egress;
+	struct tunnel_egress egress = {};
 
-	if (scratch && !lookup_egress(&scratch->pkt, hop_id, scratch->wire_len, &egress)) {
-		scratch->flow.action = FLOW_FORWARD;
-		note_too_big(scratch);
-	}
+	if (!scratch || lookup_egress(&scratch->pkt, hop_id, scratch->wire_len, &egress))
+		return 0;
+	scratch->flow.action = FLOW_FORWARD;
+	if (egress.path)
+		note_too_big(scratch, (void *)(long)skb->data, (void *)(long)skb->data_end);
 	return 0;
 }
 
@@ -87,14 +88,14 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return TC_ACT_UNSPEC;
 	if (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode)) {
 		if (scratch->wire_len > dst.port->mtu)
-			note_too_big(scratch);
+			note_too_big(scratch, eth, end);
 		return TC_ACT_UNSPEC;
 	}
 	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
 	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);
 	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS | TRACK_FOR_NAT) != FLOW_FORWARD) {
 		if (scratch->flow.action == FLOW_FOLLOWS && dst.id == UNDERLAY_PORT)
-			check_path(dst_route.id);
+			check_path(skb, dst_route.id);
 		return scratch->flow.action == FLOW_NAT_REPLY ? nat_from_pod(skb, scratch, &src, mode) :
 								TC_ACT_UNSPEC;
 	}
@@ -102,7 +103,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 		return deliver(skb, pkt, src.id, &dst);
 	ret = forward_to_node(skb, pkt, &src, dst_route.id, scratch->wire_len, mode);
 	if (ret == TC_ACT_UNSPEC)
-		check_path(dst_route.id);
+		check_path(skb, dst_route.id);
 	return ret;
 }
 

@@ -14,8 +14,13 @@
 
 #define DECAP_FLAGS (BPF_F_ADJ_ROOM_FIXED_GSO | (has_7_3 ? DECAP_L4_UDP : 0))
 
-// The time at which each flow bucket's last GRO packet or fragment went to the VXLAN device.
-DEFINE_ARRAY(last_detour, FLOW_BUCKETS, __u64);
+// The times at which a flow bucket's packets last went to the VXLAN device.
+struct detour {
+	__u64 start_ns; // a GRO packet or a fragment
+	__u64 last_ns; // that, or a UDP packet that followed it
+};
+
+DEFINE_ARRAY(last_detour, FLOW_BUCKETS, struct detour);
 
 // Returns false if the linear data shows that a packet is not UDP. Does not pull any data.
 static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
@@ -35,11 +40,11 @@ static __always_inline bool may_be_vxlan(const struct __sk_buff *skb)
 }
 
 // Returns whether the flow of `scratch->pkt` has just taken a detour, or `starts` one. A UDP flow's
-// detour lasts until it pauses, because its receiver does not restore the order.
+// receiver does not restore the order, so its detour lasts until it pauses, or ORDERING_WINDOW_NS.
 __noinline int is_on_detour(__u32 starts)
 {
 	struct scratch *scratch = get_scratch();
-	__u64 *detour_ns;
+	struct detour *detour;
 	__u32 bucket;
 
 	if (!scratch)
@@ -47,13 +52,17 @@ __noinline int is_on_detour(__u32 starts)
 	// A collision costs only a detour, so the ports and a part of the source address suffice.
 	bucket = *(__u32 *)scratch->pkt.ports ^ ((__u32 *)&scratch->pkt.saddr)[3];
 	bucket = (bucket * HASH_MULTIPLIER >> 32) % FLOW_BUCKETS;
-	detour_ns = bpf_map_lookup_elem(&last_detour, &bucket);
-	if (!detour_ns)
+	detour = bpf_map_lookup_elem(&last_detour, &bucket);
+	if (!detour)
 		return true;
-	if (!starts && scratch->now_ns - *detour_ns >= VXLAN_DEVICE_TRANSIT_NS)
+	if (starts)
+		detour->start_ns = scratch->now_ns;
+	else if (scratch->now_ns - detour->last_ns >= VXLAN_DEVICE_TRANSIT_NS)
 		return false;
-	if (starts || scratch->pkt.protocol == IPPROTO_UDP)
-		*detour_ns = scratch->detour_ns = scratch->now_ns;
+	else if (scratch->pkt.protocol != IPPROTO_UDP ||
+		 scratch->now_ns - detour->start_ns >= ORDERING_WINDOW_NS)
+		return true;
+	detour->last_ns = scratch->detour_ns = scratch->now_ns;
 	return true;
 }
 

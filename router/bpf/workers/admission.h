@@ -71,9 +71,11 @@ static __always_inline bool fits_path(const struct packet_info *pkt, __u32 hop_i
 
 // Checks that a worker may forward the packet to `scratch->nat_tuple.daddr`, and returns its
 // `enum admission`. A worker sends no ICMP errors for a policy's or a NATed flow, so the result for
-// a packet that is too big is ADMIT_REINJECT.
+// a packet that is too big is ADMIT_REINJECT. `is_following` is set if a memif flow follows its
+// fragments, which only the fast path can end.
 static __always_inline enum admission admit_destination(struct scratch *scratch,
-							enum admission admission, bool from_memif)
+							enum admission admission, bool from_memif,
+							bool is_following)
 {
 	const struct port *port;
 	struct route route;
@@ -82,7 +84,7 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 			     (void *)scratch->nat_tuple.daddr);
 	if (route.type == ROUTE_LOCAL) {
 		port = lookup_port(route.id).port;
-		if (!port ||
+		if (!port || (is_following && port->forward_to) ||
 		    !(port->uses_workers ||
 		      (port->forward_to && (from_memif || scratch->xsk.src_id != UNDERLAY_PORT))))
 			return ADMIT_NONE;
@@ -94,7 +96,7 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 		return port->ifindex == scratch->nat.out_ifindex ? admission : ADMIT_NONE;
 	}
 	if (route.type != ROUTE_REMOTE || !route.in_cluster || scratch->xsk.src_id == UNDERLAY_PORT ||
-	    admission == ADMIT_REVERSE_NAT)
+	    admission == ADMIT_REVERSE_NAT || is_following)
 		return ADMIT_NONE;
 	if (admission == ADMIT_PLAIN && !scratch->flow.flags && !from_memif)
 		return ADMIT_PLAIN;
@@ -178,7 +180,6 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 	own = own_end(entry, &scratch->flow.ref);
 	if (own->state < END_OPEN || own->sender != scratch->flow.sender ||
 	    own->vni != scratch->flow.vni || has_lapsed(entry, scratch) ||
-	    (!is_gso && own->stage >= STAGE_FOLLOWING) ||
 	    (scratch->xsk.stage && !may_use_worker(entry, own, &scratch->pkt)) ||
 	    (is_gso && scratch->xsk.may_be_gso && is_gso(ctx)))
 		return ADMIT_NONE;
@@ -189,7 +190,8 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 		admission = ADMIT_PLAIN;
 	}
 	if (admission)
-		admission = admit_destination(scratch, admission, !is_gso);
+		admission = admit_destination(scratch, admission, !is_gso,
+					      !is_gso && own->stage >= STAGE_FOLLOWING);
 	if (admission == ADMIT_REINJECT || (is_gso && scratch->pkt.is_fragment))
 		return is_gso && admission && scratch->xsk.stage &&
 				       scratch->pkt.protocol == IPPROTO_UDP &&

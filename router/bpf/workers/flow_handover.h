@@ -120,10 +120,15 @@ __noinline int follows_worker(void)
 	return true;
 }
 
-// Records that `scratch->pkt` is too big for its path, so that a worker or the kernel may fragment it.
-static __always_inline void note_too_big(struct scratch *scratch)
+// Records whether a worker or the kernel will fragment `scratch->pkt`, which is too big for its path.
+static __always_inline void note_too_big(struct scratch *scratch, const struct ethhdr *eth,
+					 const void *end)
 {
-	scratch->flow.is_fragmented_udp = scratch->pkt.protocol == IPPROTO_UDP;
+	const struct iphdr *ip = (void *)(eth + 1);
+
+	scratch->flow.is_fragmented_udp = (void *)(ip + 1) <= end && !scratch->pkt.is_ipv6 &&
+					  scratch->pkt.protocol == IPPROTO_UDP &&
+					  !(ip->frag_off & bpf_htons(IP_DF));
 }
 
 // Makes a flow's next packets follow the fragment in `scratch->pkt`. Returns the fragment's worker,
