@@ -17,6 +17,12 @@ fn bearer(token: &str) -> String {
     format!("Authorization: Bearer {token}")
 }
 
+fn is_rejected(from: &Namespace, url: &str, token: &str) -> bool {
+    let response = from.curl(&["--include", "--header", &bearer(token), url]);
+    let (status, text) = response.expect("a response");
+    status == 401 && text.contains("invalid_token") && !text.contains("viaduct_")
+}
+
 /// Returns the names of the metric families in a scrape.
 fn families(text: &str) -> BTreeSet<&str> {
     let types = text.lines().filter_map(|it| it.strip_prefix("# TYPE "));
@@ -42,6 +48,7 @@ fn the_agent_gives_names_only_to_local_clients_and_for_the_token() {
         assert!(text.contains("viaduct_ready "), "{text}");
         text.contains("salaries")
     };
+    let metrics = format!("{remote}/metrics");
     let (host, outside) = (&node.namespace, &other.namespace);
     wait_for("the pod's series", || {
         scrape(host, local, "X: y").contains("salaries")
@@ -51,10 +58,17 @@ fn the_agent_gives_names_only_to_local_clients_and_for_the_token() {
     for from in [outside, &pod.namespace] {
         assert!(has_names(from, remote, &bearer(TOKEN)));
         assert!(!has_names(from, remote, "X-Forwarded-For: 127.0.0.1"));
-        for wrong in ["", &TOKEN[..16], OTHER_TOKEN] {
-            assert!(!has_names(from, remote, &bearer(wrong)), "{wrong}");
+        assert!(!has_names(from, remote, &bearer("")));
+        for wrong in [&TOKEN[..16], OTHER_TOKEN] {
+            assert!(is_rejected(from, &metrics, wrong), "{wrong}");
         }
     }
+    assert!(has_names(host, local, &bearer(OTHER_TOKEN)));
+    assert!(!is_rejected(
+        outside,
+        &format!("{remote}/healthz"),
+        OTHER_TOKEN
+    ));
 
     let full = scrape(host, local, "X: y");
     let anonymous = scrape(outside, remote, "X: y");
@@ -64,9 +78,9 @@ fn the_agent_gives_names_only_to_local_clients_and_for_the_token() {
 
     fs::write(&file, OTHER_TOKEN).expect("a token");
     assert!(has_names(outside, remote, &bearer(OTHER_TOKEN)));
-    assert!(!has_names(outside, remote, &bearer(TOKEN)));
+    assert!(is_rejected(outside, &metrics, TOKEN));
     fs::write(&file, "short").expect("a token");
-    assert!(!has_names(outside, remote, &bearer("short")));
+    assert!(is_rejected(outside, &metrics, "short"));
     wait_for("the short token to be reported", || {
         agent.problems_text().contains("fewer than 16 characters")
     });
@@ -114,8 +128,9 @@ fn the_proxy_gives_names_only_to_local_clients_and_for_the_token() {
         get(&other.namespace, "http://192.0.2.1/", "X: y");
         get(&node.namespace, "http://127.0.0.1:7953/metrics", "X: y").contains("payroll")
     });
-    for (token, has_names) in [(TOKEN, true), (OTHER_TOKEN, false), ("", false)] {
-        let url = "http://192.0.2.1:7953/metrics";
+    let url = "http://192.0.2.1:7953/metrics";
+    assert!(is_rejected(&other.namespace, url, OTHER_TOKEN));
+    for (token, has_names) in [(TOKEN, true), ("", false)] {
         let text = get(&other.namespace, url, &bearer(token));
         assert!(text.contains("viaduct_ingress_open_requests "), "{text}");
         assert_eq!(text.contains("payroll"), has_names, "{text}");

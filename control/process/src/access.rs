@@ -1,18 +1,19 @@
 //! Decides which HTTP clients may learn the names of pods, namespaces, Services and policies.
 //!
 //! Every pod and every host on the underlay can reach the metrics and health ports. A client gets
-//! names only if it connects over loopback, or sends the operator's bearer token (RFC 6750). Any
-//! other client is anonymous, and is still served: a wrong token must not silence the alerts.
+//! names only if it connects over loopback, or sends the operator's bearer token (RFC 6750). A
+//! client without a token is anonymous. A wrong token gets status 401 for the metrics, so that the
+//! scraper reports it.
 
 use std::path::Path;
 use std::{fs, io};
 
-use hyper::Request;
-use hyper::header::{AUTHORIZATION, FORWARDED};
+use hyper::header::{AUTHORIZATION, FORWARDED, HeaderValue, WWW_AUTHENTICATE};
+use hyper::{Request, Response, StatusCode};
 use ring::hmac;
 use viaduct_config::MetricsConfig;
 
-use crate::http::ClientAddress;
+use crate::http::{ClientAddress, text_response};
 
 /// The token file without `metrics.token_file`. The DaemonSets mount a Secret there.
 const DEFAULT_TOKEN_FILE: &str = "/etc/viaduct-metrics/token";
@@ -43,18 +44,24 @@ impl Access {
     }
 
     /// Also grants full access to a client with the token. The file is read for each request, so a
-    /// new token needs no restart.
-    pub fn by_address_or_token<B>(request: &Request<B>, config: &MetricsConfig) -> Self {
-        let is_valid = |given: &str| {
-            let token = read_token(config).ok().flatten();
-            token.is_some_and(|it| equal_in_constant_time(&it, given))
+    /// new token needs no restart. Returns `None` if a remote client sends a wrong token.
+    pub fn by_address_or_token<B>(request: &Request<B>, config: &MetricsConfig) -> Option<Self> {
+        let access = Self::by_address(request);
+        let Some(given) = bearer_token(request).filter(|_| access == Self::Anonymous) else {
+            return Some(access);
         };
-        if bearer_token(request).is_some_and(is_valid) {
-            Self::Full
-        } else {
-            Self::by_address(request)
-        }
+        let token = read_token(config).ok().flatten()?;
+        equal_in_constant_time(&token, given).then_some(Self::Full)
     }
+}
+
+/// Returns the response to a wrong token (RFC 6750, section 3.1).
+pub fn wrong_token() -> Response<String> {
+    let text = "wrong bearer token: send the metrics token, or none for the series without names\n";
+    let mut response = text_response(StatusCode::UNAUTHORIZED, "text/plain", text.to_owned());
+    let challenge = HeaderValue::from_static("Bearer error=\"invalid_token\"");
+    response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    response
 }
 
 /// Returns the reason why no token is accepted, if the operator has provided one.

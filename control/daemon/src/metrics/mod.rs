@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use viaduct_config::MetricsConfig;
 use viaduct_kubernetes::EventReason;
-use viaduct_process::access::{Access, token_problem};
+use viaduct_process::access::{Access, token_problem, wrong_token};
 use viaduct_process::escape;
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_reconciler::{DropCounters, drop_counters};
@@ -87,6 +87,9 @@ impl MetricsService {
         let access = Access::by_address_or_token(&request, &self.config);
         match request.uri().path() {
             "/metrics" => {
+                let Some(access) = access else {
+                    return wrong_token();
+                };
                 let accept = request.headers().get(ACCEPT);
                 let format = ExpositionFormat::from_accept(accept.and_then(|it| it.to_str().ok()));
                 // Scrape in a separate task, so that a client that disconnects or is evicted does
@@ -122,7 +125,7 @@ impl MetricsService {
                     .get(REFRESH_INTERVAL, async |_| self.not_ready_reasons().await);
                 let mut troubles = troubles.await;
                 // A reason can name a pod, a Service or a policy.
-                if access == Access::Anonymous && !troubles.is_empty() {
+                if access != Some(Access::Full) && !troubles.is_empty() {
                     troubles = vec!["not ready: `viaduct status` shows the reason".to_owned()];
                 }
                 health_response(&troubles)

@@ -21,7 +21,7 @@ use viaduct_config::{Config, IngressConfig, KubernetesConfig};
 use viaduct_ingress::{IngressProxy, ProxyOptions};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WebScope};
 use viaduct_model::{INGRESS_SERVICE, ObjectName};
-use viaduct_process::access::{Access, token_problem};
+use viaduct_process::access::{Access, token_problem, wrong_token};
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_process::rlimits;
 use viaduct_process::signals::ShutdownSignals;
@@ -230,11 +230,13 @@ fn metrics(config: &Config, ingress: &Arc<IngressProxy>) -> Vec<HttpServer> {
         let started = HttpServer::start(at, move |request| {
             let answered = match request.uri().path() {
                 "/metrics" => {
-                    let registry = ingress.metrics(Access::by_address_or_token(&request, &config));
-                    let mut all = String::new();
-                    // Writing into a String does not fail.
-                    let _ = prometheus_text::encode(&mut all, &registry);
-                    text_response(StatusCode::OK, prometheus_text::CONTENT_TYPE, all)
+                    let access = Access::by_address_or_token(&request, &config);
+                    access.map_or_else(wrong_token, |access| {
+                        let mut all = String::new();
+                        // Writing into a String does not fail.
+                        let _ = prometheus_text::encode(&mut all, &ingress.metrics(access));
+                        text_response(StatusCode::OK, prometheus_text::CONTENT_TYPE, all)
+                    })
                 }
                 "/healthz" => text_response(StatusCode::OK, "text/plain", "ok\n".to_owned()),
                 _ => text_response(StatusCode::NOT_FOUND, "text/plain", String::new()),
