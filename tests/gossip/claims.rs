@@ -3,7 +3,13 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::common::{AgentSetup, CLUSTER, TestAgent, Testbed, pod_prefixes, wait_for};
+use serde_json::json;
+
+use crate::common::Transport::Udp;
+use crate::common::{
+    AgentSetup, CLUSTER, Container, Runtime, TestAgent, Testbed, pod_prefixes, socket_address,
+    wait_for,
+};
 
 #[test]
 fn many_prefixes_are_announced_in_parts() {
@@ -76,7 +82,7 @@ fn moved_pod_is_reachable_on_its_new_node() {
         !succeeded && output.contains("which has not delegated"),
         "{output}"
     );
-    // The configuration file is not refused, but the other nodes ignore the claim.
+    // The configuration file is not refused, but all nodes ignore the claim.
     let claim = format!(
         "[[pods]]\nnetwork = \"default\"\ninterface = \"veth-mov\"\nmoved = true\naddresses = [\"{}\", \"{}\"]\n",
         mover.v4(),
@@ -126,6 +132,60 @@ fn moved_pod_is_reachable_on_its_new_node() {
     others[1].await_routes(&[1, 2]);
     first.await_routes(&[2, 3]);
     reached("back");
+}
+
+#[test]
+fn a_moved_pod_has_its_address_only_while_it_is_delegated() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let (client, mover) = (bed.pod(&nodes[1], "web", 2), bed.pod(&nodes[0], "mov", 9));
+    nodes[0].namespace.run("ip link del veth-mov");
+    mover.plug(&nodes[1]);
+    let inside = bed.namespace("holder");
+    let home = bed.gossiping_agent(&nodes[0], &[], 1);
+    let mut new = bed.gossiping_agent(&nodes[1], &[&client], 1);
+    new.await_routes(&[1]);
+    let (address, holder) = (mover.v4(), Container::new(&inside));
+    let runtime = Runtime::new(&home).with(json!({ "runtimeConfig": { "ips": [address] } }));
+    runtime.add(&holder);
+    let _servers = [
+        inside.serve("holder", &[80]),
+        mover.namespace.serve("mover", &[80]),
+    ];
+    let check = |agent: &mut TestAgent, expected: &str| {
+        for restarts in [false, true] {
+            if restarts {
+                agent.kill();
+                agent.start();
+            }
+            wait_for(&format!("the status to agree with {expected}"), || {
+                let text = agent.problems_text();
+                let is_refused =
+                    text.contains("10.244.1.9 of pod") && text.contains("not delegated");
+                is_refused == (expected == "holder")
+            });
+            wait_for(&format!("{expected} to respond"), || {
+                let flow = client.namespace.flow(Udp, socket_address(&address, 80), 0);
+                flow.expect("a route").responder().as_deref() == Some(expected)
+            });
+        }
+    };
+    let claim =
+        format!("[[pods]]\ninterface = 'veth-mov'\nmoved = true\naddresses = ['{address}']\n");
+    new.reload(|text| text + &claim);
+    check(&mut new, "holder");
+
+    runtime.del(&holder);
+    let delegation = format!(
+        "[[delegations]]\nprefix = '{address}/32'\nnode = '{}'\n",
+        new.name
+    );
+    home.reload(|text| text + &delegation);
+    check(&mut new, "mover");
+
+    home.reload(|text| text.replace(&delegation, ""));
+    runtime.add(&holder);
+    check(&mut new, "holder");
 }
 
 /// When two nodes claim the same prefix, all nodes route it to the node that claimed it first. Both

@@ -9,8 +9,8 @@ use viaduct_config::{Config, EncryptionConfig};
 use viaduct_gossip::GossipNodes;
 use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_model::{Cluster, HostPort};
-use viaduct_reconciler::RouteOptions;
 use viaduct_reconciler::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
+use viaduct_reconciler::{PortOptions, RouteOptions};
 use viaduct_router::Notice;
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
@@ -195,7 +195,7 @@ impl Plan {
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
         let mut plan = Self {
-            local_prefixes: local_prefixes(config),
+            local_prefixes: local_prefixes(config, &wanted.ports),
             ..Self::default()
         };
         // A static route and a learned one may have the same VTEP.
@@ -391,13 +391,13 @@ impl Plan {
     }
 }
 
-fn local_prefixes(config: &Config) -> Vec<IpNet> {
+fn local_prefixes(config: &Config, pods: &[PortOptions]) -> Vec<IpNet> {
     let prefixes = config
         .networks
         .iter()
         .take(1)
         .flat_map(|it| &it.pod_prefixes);
-    let moved = config.pods.iter().filter(|it| it.moved && it.network == 0);
+    let moved = pods.iter().filter(|it| it.moved && it.network == 0);
     let moved = moved
         .flat_map(|it| &it.addresses)
         .map(|it| IpNet::from(*it));

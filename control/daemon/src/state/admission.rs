@@ -1,7 +1,7 @@
 //! Refuses a new pod whose address belongs to another node.
 //!
 //! A local pod takes precedence over every route, so it would get the traffic that this node's pods
-//! send to the address. Running pods are not checked again: they outlive the control plane.
+//! send to the address. The merge checks running pods, and those of the configuration file.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

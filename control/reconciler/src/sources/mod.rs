@@ -31,6 +31,7 @@ use ipnet::IpNet;
 use viaduct_gossip::{ClaimAges, GossipNodeState, NodeRecord, PrefixClaim, RecordContent};
 
 use self::addresses::NetworkMember;
+use self::moved_pods::without_undelegated;
 use self::static_entries::StaticReservations;
 use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses};
 
@@ -336,7 +337,9 @@ impl Merger<'_> {
 /// on the order of the announcements.
 #[must_use]
 pub fn merge(sources: &Sources) -> (MergedState, Vec<RejectedEntry>) {
-    with_merger(sources, |mut merger, fixed, parts| {
+    let (sources, undelegated) = without_undelegated(sources);
+    with_merger(&sources, |mut merger, fixed, parts| {
+        merger.rejected.extend(undelegated);
         merger.resolve_claims(fixed, parts);
         merger.add_node_addresses();
         merger.rejected.sort();
@@ -350,12 +353,8 @@ pub fn merge(sources: &Sources) -> (MergedState, Vec<RejectedEntry>) {
 #[must_use]
 pub fn check_move(sources: &Sources, network: usize, address: IpAddr) -> Option<String> {
     with_merger(sources, |mut merger, fixed, parts| {
-        let mut announced = merger.sources.announced.iter();
-        let Some(me) = announced.position(|it| it.name() == sources.node) else {
-            return Some("only gossip can delegate it to this node".to_owned());
-        };
         let ownership = merger.resolve_claims(fixed, parts);
-        merger.check_moved_pod(me, network, address.into(), parts, &ownership)
+        merger.check_own_move(network, address, parts, &ownership)
     })
 }
 

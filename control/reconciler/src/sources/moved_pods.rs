@@ -2,15 +2,100 @@
 //! owns the enclosing prefix.
 //!
 //! Such an address is accepted if the prefix's owner delegates it, or if the announcing node's
-//! allowlist covers it with a longer prefix than the owner's does.
+//! allowlist covers it with a longer prefix than the owner's does. This node's own pods must pass
+//! the same rule, because a local pod takes precedence over every route.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
 use super::addresses::NetworkMember;
 use super::claims::PrefixOwnership;
-use super::{Merger, PrefixOwner};
+use super::{Merger, PrefixOwner, RejectedEntry, Source, Sources, with_merger};
+
+/// Takes from this node's moved pods the addresses that another node owns and has not delegated.
+/// Such a pod keeps its interface, so that anti-spoofing still applies to it.
+pub(super) fn without_undelegated(sources: &Sources) -> (Cow<'_, Sources>, Vec<RejectedEntry>) {
+    let reasons = undelegated(sources);
+    let (mut sources, mut rejected) = (Cow::Borrowed(sources), Vec::new());
+    if reasons.is_empty() {
+        return (sources, rejected);
+    }
+    let all = sources.to_mut();
+    for (source, entries) in [
+        (Source::File, &mut all.file),
+        (Source::Command, &mut all.command),
+    ] {
+        for pod in entries.ports.iter_mut().map(|it| &mut it.endpoint) {
+            pod.addresses.retain(|address| {
+                let why = reasons.get(&(pod.network, *address));
+                rejected.extend(why.map(|why| RejectedEntry {
+                    node: all.node.clone(),
+                    what: format!("{address} of pod {}", pod.name),
+                    why: why.clone(),
+                    source,
+                    mend: Some("add [[delegations]] on its owner, or remove the pod".to_owned()),
+                    notice: false,
+                }));
+                why.is_none()
+            });
+        }
+    }
+    (sources, rejected)
+}
+
+/// Returns the reason against each address of a moved pod, by network. A pod keeps its address
+/// while the owner or its delegations are unknown, so that it outlives the control plane.
+fn undelegated(sources: &Sources) -> BTreeMap<(usize, IpAddr), String> {
+    let pods = sources.file.ports.iter().chain(&sources.command.ports);
+    let addresses: Vec<_> = (pods.filter(|it| it.moved))
+        .flat_map(|pod| pod.addresses.iter().map(|it| (pod.network, *it)))
+        .collect();
+    if addresses.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut others = sources.clone();
+    for entries in [&mut others.file, &mut others.command] {
+        entries.ports.retain(|it| !it.moved);
+    }
+    // An unreachable owner's last delegations stay in force.
+    for node in &mut others.announced {
+        node.reachable = true;
+    }
+    let gossips = |name: &str| sources.announced.iter().any(|it| it.name() == name);
+    with_merger(&others, |mut merger, fixed, parts| {
+        let ownership = merger.resolve_claims(fixed, parts);
+        let reason = |(network, address): (usize, IpAddr)| {
+            let PrefixOwner::Node(owner) = ownership.claim_owner(network, address.into())? else {
+                return None;
+            };
+            let is_known = sources.announced.is_empty()
+                || (gossips(&sources.node) && gossips(merger.node_name(owner)));
+            let why = merger.check_own_move(network, address, parts, &ownership)?;
+            is_known.then_some(((network, address), why))
+        };
+        addresses.into_iter().filter_map(reason).collect()
+    })
+}
 
 impl<'a> Merger<'a> {
+    /// Returns the reason why the other nodes would not route `address` to a pod on this node.
+    pub(super) fn check_own_move(
+        &self,
+        network: usize,
+        address: IpAddr,
+        parts: &[NetworkMember<'a>],
+        ownership: &PrefixOwnership<'_>,
+    ) -> Option<String> {
+        let mut announced = self.sources.announced.iter();
+        let Some(me) = announced.position(|it| it.name() == self.sources.node) else {
+            return Some("only gossip can delegate it to this node".to_owned());
+        };
+        self.check_moved_pod(me, network, address.into(), parts, ownership)
+    }
+
     /// Accepts or rejects each announcement that a pod has moved to another node. The pods are
     /// processed in an order that does not depend on the order of the announcements.
     pub(super) fn resolve_moved_pods(
@@ -51,7 +136,7 @@ impl<'a> Merger<'a> {
 
     /// Returns the reason for rejecting the announcement that the pod with `prefix` has moved to
     /// `node`, in the network with this `index`. Returns `None` if the announcement is accepted.
-    pub(super) fn check_moved_pod(
+    fn check_moved_pod(
         &self,
         node: usize,
         index: usize,

@@ -107,6 +107,39 @@ fn local_pod_overrides_announcements() {
     );
 }
 
+#[test]
+fn a_moved_pod_has_its_address_unless_the_owner_withholds_it() {
+    let mut all = sources();
+    let mut port = testing::options().ports.remove(0);
+    port.endpoint.addresses = vec![ip("10.244.1.7")];
+    port.endpoint.moved = true;
+    all.file.ports = vec![port];
+    let has_address = |all: &Sources| {
+        let (wanted, rejected) = merged_of(all);
+        let has_address = !wanted.ports[0].addresses.is_empty();
+        assert_eq!(rejected.is_empty(), has_address, "{rejected:?}");
+        has_address
+    };
+    let me = node("node-b", &["192.0.2.2"], &["10.244.2.0/24"]);
+    all.announced = vec![me.clone()];
+    assert!(has_address(&all), "the owner is unknown");
+    for (to, reachable) in [
+        ("node-b", true),
+        ("node-b", false),
+        ("c", true),
+        ("c", false),
+    ] {
+        let mut owner = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
+        owner.reachable = reachable;
+        part(&mut owner).delegated = vec![Delegation {
+            prefix: net("10.244.1.7/32"),
+            to: to.to_owned(),
+        }];
+        all.announced = vec![me.clone(), owner];
+        assert_eq!(has_address(&all), to == "node-b");
+    }
+}
+
 /// Checks that this node can delegate an IP in its own prefix to another node, as happens when a
 /// pod moves to that node.
 #[test]
