@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 use serde_json::{Value, json};
 
 use crate::common::{
-    TestAgent, Testbed, VtepAnnotation, address_echo_server, probe_addresses, reaches, wait_for,
+    ObjectSource, TestAgent, Testbed, VtepAnnotation, address_echo_server, probe_addresses,
+    reaches, wait_for,
 };
 
 fn cidrs(count: u32) -> impl Iterator<Item = String> {
@@ -114,4 +115,46 @@ fn large_objects_are_enforced_and_oversized_ones_are_refused_alone() {
     // The address is once in the policy's set, and once in the Service's.
     let words = table.split([' ', ',', '\t', '\n']);
     assert_eq!(words.filter(|it| *it == range).count(), 2);
+}
+
+#[test]
+fn a_policy_that_outgrows_its_namespace_is_refused_alone() {
+    for uses_api in [false, true] {
+        let mut bed = Testbed::new();
+        let node = bed.node(1, 1);
+        let (mut source, mut agent) =
+            ObjectSource::start(&bed, &node, uses_api, "policies = true\n");
+        let mut put = |name: &str, year: u16, rules: usize| {
+            let text = policy(name, &vec![json!({}); rules].into());
+            let mut object: Value = serde_json::from_str(&text).expect("JSON");
+            object["metadata"]["creationTimestamp"] = format!("{year}-01-01T00:00:00Z").into();
+            source.put(&bed, "networkpolicies", &object);
+        };
+        put("a", 2001, 1);
+        for name in ["b", "c", "d"] {
+            put(name, 2002, 1_000);
+        }
+        put("e", 2003, 900);
+        // The objects take effect in their order, so this refusal follows the others' admission.
+        put("f", 2004, 1_001);
+        wait_for("the policies", || {
+            is_refused(&agent, "NetworkPolicy shop/f")
+        });
+        put("a", 2001, 500);
+        for marker in ["g", "h"] {
+            // After a restart, this also waits for the API server's list to replace the cache.
+            put(marker, 2005, 1_001);
+            let marker = format!("NetworkPolicy shop/{marker}");
+            wait_for("the grown policy to be refused", || {
+                is_refused(&agent, &marker) && is_refused(&agent, "NetworkPolicy shop/a")
+            });
+            assert!(!is_refused(&agent, "NetworkPolicy shop/e"), "{marker}");
+            agent.kill();
+            agent.start();
+        }
+        put("a", 2001, 100);
+        wait_for("room for the policy", || {
+            !is_refused(&agent, "NetworkPolicy shop/a")
+        });
+    }
 }

@@ -23,6 +23,7 @@ mod client;
 mod decode;
 mod inventory;
 mod manifests;
+mod refusals;
 mod state;
 mod status;
 mod store;
@@ -39,11 +40,12 @@ pub use manifests::{
     Inventory, ListedObject, ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests,
     decode_manifest, is_warning_effect,
 };
+pub use refusals::RefusalFile;
 pub use state::ClusterState;
 pub use status::desired::{
     DesiredStatus, EventProblem, EventReason, GatewayUpdates, GatewayWriteTarget, LbStatusUpdates,
 };
 pub use watch::{
     ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope,
-    WebScope, read_cluster_cache, watch, watch_api_servers,
+    WebScope, read_cluster_cache, refused_objects_path, watch, watch_api_servers,
 };

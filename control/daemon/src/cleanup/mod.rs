@@ -131,12 +131,13 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         Checkpoint::new(runtime, node)
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;
+        let cache = manifest_cache(runtime, node);
+        learned.push(viaduct_kubernetes::refused_objects_path(&cache));
         learned.push(runtime.history_path(node));
         for file in learned.iter().filter(|it| it.exists()) {
             std::fs::remove_file(file)
                 .with_context(|| format!("cannot remove {}", file.display()))?;
         }
-        let cache = manifest_cache(runtime, node);
         if cache.exists() {
             std::fs::remove_dir_all(&cache)
                 .with_context(|| format!("cannot remove {}", cache.display()))?;

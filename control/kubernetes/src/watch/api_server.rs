@@ -333,7 +333,7 @@ async fn publish(
 ) {
     let enforces = scope.policies == PolicyUse::Enforce;
     let mut cache = file.map(CacheFile::new);
-    let mut admission = Admission::default();
+    let mut admission = Admission::resume(Cluster::clone(&state.borrow().cluster));
     let mut publish_at = Instant::now();
     let mut config_maps_due = None;
     loop {

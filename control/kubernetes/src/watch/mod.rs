@@ -6,6 +6,7 @@ mod cache;
 pub(crate) mod cluster_cidrs;
 mod config_maps;
 mod discovery;
+mod manifest_admission;
 mod reflector;
 mod scope;
 mod server_discovery;
@@ -23,6 +24,8 @@ use viaduct_model::{Admission, intern};
 
 pub use self::api_server::{ApiAccess, watch_api_servers};
 pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
+use self::manifest_admission::ManifestAdmission;
+pub use self::manifest_admission::refused_objects_path;
 pub(crate) use self::reflector::Watchable;
 pub use self::scope::{PolicyUse, WatchScope, WebScope};
 use crate::client::counters::ApiCounters;
@@ -130,9 +133,10 @@ pub fn watch(
                 egress_gateways,
                 host_policies,
             };
+            let mut admission = ManifestAdmission::new(directory.cache.as_deref());
             let mut manifests = Manifests::open(directory, purpose);
-            sender.send_replace(manifest_state(&mut manifests, &scope));
-            thread.spawn(move || poll_manifests(manifests, &scope, &sender))
+            sender.send_replace(manifest_state(&mut manifests, &mut admission, &scope));
+            thread.spawn(move || poll_manifests(manifests, admission, &scope, &sender))
         }
         ObjectSource::Servers {
             servers,
@@ -177,6 +181,7 @@ pub fn watch(
 
 fn poll_manifests(
     mut manifests: Manifests,
+    mut admission: ManifestAdmission,
     scope: &WatchScope,
     sender: &watch::Sender<ClusterState>,
 ) {
@@ -184,7 +189,7 @@ fn poll_manifests(
     while !sender.is_closed() {
         thread::sleep(POLL_INTERVAL);
         if manifests.poll() {
-            let new = manifest_state(&mut manifests, scope);
+            let new = manifest_state(&mut manifests, &mut admission, scope);
             // The next agent must not start from an older state than this one applies.
             manifests.save();
             sender.send_if_modified(|known| {
@@ -198,11 +203,15 @@ fn poll_manifests(
     }
 }
 
-fn manifest_state(manifests: &mut Manifests, scope: &WatchScope) -> ClusterState {
+fn manifest_state(
+    manifests: &mut Manifests,
+    admission: &mut ManifestAdmission,
+    scope: &WatchScope,
+) -> ClusterState {
     let mut state = manifests.state();
     if let Some(web) = &scope.web {
         web.restrict(&mut state.cluster);
     }
-    Admission::default().apply(Arc::make_mut(&mut state.cluster));
+    admission.apply(Arc::make_mut(&mut state.cluster));
     state
 }

@@ -1,6 +1,6 @@
 //! The size limits of Cilium's policies. The cluster-wide policies count as one namespace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use viaduct_ir::changes;
@@ -216,6 +216,8 @@ struct KindAdmission {
     quota: Quota<CiliumPolicy, 8>,
     admitted: Objects<ObjectName, CiliumPolicy>,
     resolved: Objects<ObjectName, CiliumPolicy>,
+    /// The numbers of referenced peers that the policies hold, by namespace.
+    peers: BTreeMap<Arc<str>, BTreeMap<ObjectName, usize>>,
 }
 
 impl KindAdmission {
@@ -281,7 +283,11 @@ impl KindAdmission {
         for namespace in stale {
             let all = in_namespace(&self.admitted, namespace).filter(|it| refers(it.1));
             let mut all: Vec<_> = all.map(|it| (it.0, CiliumPolicy::clone(it.1))).collect();
-            resolver.resolve(&mut all);
+            let mut held = self.peers.remove(namespace).unwrap_or_default();
+            resolver.resolve(&mut all, &mut held);
+            if !held.is_empty() {
+                self.peers.insert(Arc::clone(namespace), held);
+            }
             for (name, policy) in all {
                 put(&mut self.resolved, name, Arc::new(policy));
             }

@@ -1,9 +1,10 @@
 //! The size limits of network policies and Services, per object and per namespace
 //! (docs/limits.md).
 //!
-//! The decision depends only on the objects, so all nodes refuse the same ones. A refused object
-//! is replaced by one that allows and serves nothing, so the compilers and the tools need no
-//! special case.
+//! A full namespace refuses the object that is new or has grown. Nodes that see the same changes
+//! therefore refuse the same objects, and a node without that history refuses the newest. Nodes
+//! need not agree, because a refusal only denies traffic. A refused object is replaced by one that
+//! allows and serves nothing, so the compilers and the tools need no special case.
 //!
 //! A *pod set* holds the pod IPs that selectors match. A rule with up to four selector peers uses
 //! one set per peer. A rule with more uses one set in total. An egress rule with N named ports
@@ -218,9 +219,16 @@ pub struct Admission {
 }
 
 impl Admission {
+    /// Continues from `admitted`, the objects that were in effect before a restart.
+    pub fn resume(mut admitted: Cluster) -> Self {
+        let mut this = Self::default();
+        this.apply(&mut admitted);
+        this
+    }
+
     /// Applies the size limits to `cluster`. A NetworkPolicy that exceeds a limit loses its rules,
-    /// and a Service that exceeds a limit loses its ports. Within a namespace, older objects are
-    /// admitted first.
+    /// and a Service that exceeds a limit loses its ports. Within a namespace, the objects that
+    /// were admitted and have not grown come first.
     ///
     /// Also resolves the references in Cilium's policies that are admitted.
     pub fn apply(&mut self, cluster: &mut Cluster) {

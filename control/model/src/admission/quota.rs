@@ -26,12 +26,51 @@ pub(super) trait Limited<const N: usize>: PartialEq {
     fn refused(&self, cause: String) -> Self;
 }
 
+/// An object's claim to its namespace's limits. Objects are admitted in this order, then by age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    /// The object was admitted, and has not grown.
+    Kept,
+    /// The object was admitted at a smaller size.
+    Grown,
+    /// The object is new, or was refused.
+    Waiting,
+}
+
+impl Standing {
+    /// Compares an object's `sizes` with those that it `held`, which are zero unless it was admitted.
+    pub(super) fn of<const N: usize>(held: [usize; N], sizes: [usize; N]) -> Self {
+        if held == [0; N] {
+            Self::Waiting
+        } else if sizes.iter().zip(&held).any(|(size, held)| size > held) {
+            Self::Grown
+        } else {
+            Self::Kept
+        }
+    }
+}
+
+/// An object that exceeds no per-object limit.
+#[derive(Debug)]
+struct Candidate<V, const N: usize> {
+    object: Arc<V>,
+    sizes: [usize; N],
+    is_admitted: bool,
+}
+
+impl<V, const N: usize> Candidate<V, N> {
+    const fn held(&self) -> [usize; N] {
+        if self.is_admitted { self.sizes } else { [0; N] }
+    }
+}
+
 /// The size accounting for one kind of Kubernetes object. It tracks the sizes of each object and
 /// the total sizes in each namespace.
 #[derive(Debug)]
 pub(super) struct Quota<V, const N: usize> {
-    /// The objects that do not exceed any per-object size limit, and the sizes of each of them.
-    candidates: BTreeMap<ObjectName, (Arc<V>, [usize; N])>,
+    candidates: BTreeMap<ObjectName, Candidate<V, N>>,
+    /// The sizes that the changed objects held when `decide` was last called.
+    held: HashMap<ObjectName, [usize; N]>,
     /// The total sizes of the objects in `candidates`, by namespace.
     totals: HashMap<Arc<str>, [usize; N]>,
     /// The namespaces whose total sizes exceeded a limit when `decide` was last called.
@@ -45,6 +84,7 @@ impl<V, const N: usize> Default for Quota<V, N> {
     fn default() -> Self {
         Self {
             candidates: BTreeMap::new(),
+            held: HashMap::new(),
             totals: HashMap::new(),
             exceeded: BTreeSet::new(),
             changed: BTreeSet::new(),
@@ -60,9 +100,12 @@ impl<V: Limited<N>, const N: usize> Quota<V, N> {
         let namespace = &name.namespace;
         self.changed.insert(Arc::clone(namespace));
         let total = self.totals.entry(Arc::clone(namespace)).or_insert([0; N]);
-        if let Some((_, sizes)) = self.candidates.remove(name) {
-            *total = std::array::from_fn(|index| total[index] - sizes[index]);
+        let old = self.candidates.remove(name);
+        if let Some(old) = &old {
+            *total = std::array::from_fn(|index| total[index] - old.sizes[index]);
         }
+        let held = old.map_or([0; N], |it| it.held());
+        self.held.entry(name.clone()).or_insert(held);
         let Some((object, sizes)) = object else {
             self.admitted.remove(name);
             return;
@@ -72,7 +115,12 @@ impl<V: Limited<N>, const N: usize> Quota<V, N> {
             Arc::new(object.refused(cause))
         } else {
             *total = sum(*total, sizes);
-            (self.candidates).insert(name.clone(), (Arc::clone(object), sizes));
+            let candidate = Candidate {
+                object: Arc::clone(object),
+                sizes,
+                is_admitted: true,
+            };
+            self.candidates.insert(name.clone(), candidate);
             Arc::clone(object)
         };
         put(&mut self.admitted, name, admitted);
@@ -86,7 +134,7 @@ impl<V: Limited<N>, const N: usize> Quota<V, N> {
             let total = self.totals.get(&namespace).copied().unwrap_or([0; N]);
             let is_exceeded = first_exceeded(V::LIMITS, total, |it| it.per_namespace).is_some();
             if self.exceeded.remove(&namespace) || is_exceeded {
-                self.admit_oldest_first(&namespace);
+                self.admit(&namespace);
             }
             if is_exceeded {
                 self.exceeded.insert(namespace);
@@ -94,25 +142,31 @@ impl<V: Limited<N>, const N: usize> Quota<V, N> {
                 self.totals.remove(&namespace);
             }
         }
+        self.held = HashMap::new();
         &self.admitted
     }
 
-    /// Admits the objects of `namespace`, oldest first. An object is rejected if adding it to the
-    /// objects admitted so far would exceed a per-namespace size limit.
-    fn admit_oldest_first(&mut self, namespace: &Arc<str>) {
+    /// Admits the objects of `namespace` by their [`Standing`]. An object is rejected if adding it
+    /// to the objects admitted so far would exceed a per-namespace size limit.
+    fn admit(&mut self, namespace: &Arc<str>) {
         let first = ObjectName {
             namespace: Arc::clone(namespace),
             name: Arc::default(),
         };
-        let objects = self.candidates.range(first..);
+        let objects = self.candidates.range_mut(first..);
         let objects = objects.take_while(|(name, _)| name.namespace == *namespace);
         let mut objects: Vec<_> = objects.collect();
         // The stable sort breaks ties by name.
-        objects.sort_by_key(|(_, (object, _))| object.created());
+        objects.sort_by_cached_key(|(name, it)| {
+            let held = self.held.get(*name).copied().unwrap_or_else(|| it.held());
+            (Standing::of(held, it.sizes), it.object.created())
+        });
         let mut used = [0; N];
-        for (name, (object, sizes)) in objects {
-            let total = sum(used, *sizes);
+        for (name, candidate) in objects {
+            let total = sum(used, candidate.sizes);
             let exceeded = first_exceeded(V::LIMITS, total, |it| it.per_namespace);
+            candidate.is_admitted = exceeded.is_none();
+            let object = &candidate.object;
             let admitted = if let Some(limit) = exceeded {
                 Arc::new(object.refused(format!(
                     "its namespace would have more than {} {}",

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use viaduct_ir::changes;
 
 use super::limit;
-use super::quota::{Limit, Limited};
+use super::quota::{Limit, Limited, Standing};
 use crate::cilium::{CidrGroup, CiliumPeer, CiliumPolicy, CiliumRule, ObjectMatch, Reference};
 use crate::cluster::Cluster;
 use crate::endpoint_index::EndpointIndex;
@@ -47,18 +47,32 @@ impl<'a> Resolver<'a> {
         Self { cluster, index }
     }
 
-    /// Resolves or refuses each of a namespace's policies, oldest first.
-    pub(super) fn resolve(&self, policies: &mut [(&'a ObjectName, CiliumPolicy)]) {
-        policies.sort_by_key(|it| it.1.created);
+    /// Resolves or refuses each of a namespace's policies. `held` has the admitted ones' sizes, and
+    /// is updated.
+    pub(super) fn resolve(
+        &self,
+        policies: &mut [(&'a ObjectName, CiliumPolicy)],
+        held: &mut BTreeMap<ObjectName, usize>,
+    ) {
+        let before = std::mem::take(held);
+        let mut measured = Vec::new();
+        for (name, policy) in &mut *policies {
+            let name: &'a ObjectName = name;
+            let mut sizes = self.sizes(&name.namespace, policy);
+            let own = sizes.remove(&*name.namespace).unwrap_or(0);
+            measured.push((name, policy, own, sizes));
+        }
+        measured.sort_by_cached_key(|(name, policy, own, _)| {
+            let held = before.get(*name).copied().unwrap_or(0);
+            (Standing::of([held], [*own]), policy.created)
+        });
         let (mut used, mut shares) = (0, BTreeMap::<&str, usize>::new());
         let Limit {
             unit,
             per_object,
             per_namespace,
         } = PEERS;
-        for (name, policy) in &mut *policies {
-            let mut sizes = self.sizes(&name.namespace, policy);
-            let own = sizes.remove(&*name.namespace).unwrap_or(0);
+        for (name, policy, own, sizes) in measured {
             if own > per_object {
                 *policy = policy.refused(format!("it has more than {per_object} {unit}"));
             } else if used + own > per_namespace {
@@ -66,6 +80,7 @@ impl<'a> Resolver<'a> {
                 *policy = policy.refused(cause);
             } else {
                 used += own;
+                held.insert(name.clone(), own);
                 for (source, size) in sizes {
                     *shares.entry(source).or_default() += size;
                 }

@@ -1,4 +1,4 @@
-//! Tests which objects are refused, and that the decision depends only on the objects.
+//! Tests which objects are refused.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -199,10 +199,10 @@ fn a_full_namespace_refuses_its_newest_service_until_there_is_room() {
 }
 
 #[test]
-fn the_decision_does_not_depend_on_the_order_of_changes() {
+fn a_change_displaces_no_other_object_also_across_a_restart() {
     let mut rng = StdRng::seed_from_u64(1);
     let (mut admission, mut cluster) = (Admission::default(), Cluster::default());
-    let mut refusals = 0;
+    let (mut before, mut refusals) = (Cluster::default(), 0);
     for round in 0..300 {
         let namespace = if rng.random() { "a" } else { "b" };
         let object = name(namespace, &rng.random_range(0..10_u8).to_string());
@@ -210,12 +210,23 @@ fn the_decision_does_not_depend_on_the_order_of_changes() {
             cluster.policies.remove(&object);
         } else {
             let policy = policy(rng.random_range(0..5), rng.random_range(0..1_100));
-            cluster.policies.insert(object, policy);
+            cluster.policies.insert(object.clone(), policy);
         }
         let mut incremental = cluster.clone();
         admission.apply(&mut incremental);
-        assert_eq!(incremental, admitted(&cluster), "round {round}");
+        let mut restarted = cluster.clone();
+        Admission::resume(before.clone()).apply(&mut restarted);
+        assert_eq!(refused(&incremental), refused(&restarted), "round {round}");
+        for (name, policy) in &before.policies {
+            if *name != object && policy.refusal.is_none() {
+                assert_eq!(incremental.policies[name], *policy, "round {round}");
+            }
+        }
+        let of_namespace = crate::in_namespace(&incremental.policies, namespace);
+        let rules: usize = of_namespace.map(|(_, it)| policy_sizes(it)[0]).sum();
+        assert!(rules <= 4_000, "round {round}");
         refusals += refused(&incremental).len();
+        before = incremental;
     }
     assert!(refusals > 100, "{refusals}");
 }

@@ -1,0 +1,66 @@
+//! A state file that lists refused claims, so that a restart does not decide them again.
+//!
+//! Version 1 is the line `version 1`, followed by one claim per line.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use viaduct_mounts::state_files;
+
+const HEADER: &str = "version 1";
+
+/// A set of refused claims. The default has no file.
+#[derive(Debug, Default)]
+pub struct RefusalFile {
+    path: Option<PathBuf>,
+    claims: BTreeSet<String>,
+}
+
+impl RefusalFile {
+    /// Reads the file. A missing or unusable file lists nothing.
+    pub fn open(path: PathBuf) -> Self {
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        let mut lines = text.lines();
+        let is_known = lines.next() == Some(HEADER);
+        Self {
+            path: Some(path),
+            claims: lines.filter(|_| is_known).map(str::to_owned).collect(),
+        }
+    }
+
+    /// Returns whether `claim` is listed.
+    pub fn contains(&self, claim: &str) -> bool {
+        self.claims.contains(claim)
+    }
+
+    /// Replaces the claims, and writes the file if they have changed.
+    pub fn replace(&mut self, claims: BTreeSet<String>) {
+        if let Some(path) = self.path.as_ref().filter(|_| claims != self.claims) {
+            let lines = claims.iter().map(String::as_str);
+            let lines: Vec<_> = [HEADER].into_iter().chain(lines).chain([""]).collect();
+            // A failed write is reported in the status, and repeated.
+            let _ = state_files::store(path, lines.join("\n").as_bytes(), 0o600);
+        }
+        self.claims = claims;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_1_of_the_refusals_is_read_and_written_whole() {
+        let fixture = include_str!("../../../tests/compat/version-1.refused");
+        let directory = tempfile::tempdir().expect("a directory");
+        let [old, new] = ["old", "new"].map(|it| directory.path().join(it));
+        fs::write(&old, fixture).expect("written");
+        let file = RefusalFile::open(old.clone());
+        assert!(file.contains("Service shop/big") && file.contains("shop/web 192.0.2.100"));
+        RefusalFile::open(new.clone()).replace(file.claims);
+        assert_eq!(fs::read_to_string(new).expect("saved"), fixture);
+        fs::write(&old, fixture.replace(HEADER, "version 2")).expect("written");
+        assert!(RefusalFile::open(old).claims.is_empty());
+    }
+}
