@@ -7,7 +7,7 @@ use super::rig::{
     await_problem, await_source, ensure, eventually, label, on_nodes, policy, setup, start,
     with_ip, write_policy,
 };
-use crate::common::{TestAgent, TopologyBuilder, local_api_config, pod_prefixes};
+use crate::common::{TestAgent, TopologyBuilder, local_api_config, pod_prefixes, wait_for};
 
 /// Returns a `LoadBalancer` Service that requests `ip`.
 fn service(name: &str, host: u8, ip: &str) -> Value {
@@ -123,5 +123,39 @@ fn a_status_keeps_its_ip_unless_a_gateway_holds_it() {
         await_problem(&agent, &["shop/thief", "egress IP of policy"]);
         assert_eq!(served_at(&agent, SPARE[0]), ["shop/web"]);
         assert_eq!(served_at(&agent, FLOATING[0]), [""; 0]);
+    }
+}
+
+#[test]
+fn an_external_ip_and_an_egress_ip_stay_with_their_first_holder() {
+    let hosts = TopologyBuilder::<1>::new();
+    let more = format!("{KEYS}external_ips = true\n{POOL}");
+    let mut cluster = hosts.start([(1, "app")], &setup(&more));
+    let (bed, agent) = (&cluster.bed, &mut cluster.agents[0]);
+    let add_service = |name: &str, host: u8, ip: &str| {
+        let mut object = service(name, host, ip);
+        object["spec"] = json!({
+            "clusterIP": format!("10.96.0.{host}"), "externalIPs": [ip], "ports": [{ "port": 80 }],
+        });
+        bed.manifest(&format!("{name}.yaml"), &object.to_string());
+    };
+    label(bed, 1, "gateway");
+    add_service("web", 10, SPARE[0]);
+    wait_for("the external IP", || {
+        served_at(agent, SPARE[0]) == ["shop/web"]
+    });
+    write_policy(bed, &[with_ip(SPARE[0]), with_ip(FLOATING[0])]);
+    await_problem(agent, &[NAME, "IP of Service shop/web"]);
+    add_service("late", 11, FLOATING[0]);
+    for restarts in [false, true] {
+        if restarts {
+            agent.stop();
+            agent.start();
+        }
+        await_problem(agent, &[NAME, "IP of Service shop/web"]);
+        await_problem(agent, &["shop/late", "egress IP of policy"]);
+        await_gateways(bed, agent, &[1]);
+        assert_eq!(served_at(agent, SPARE[0]), ["shop/web"]);
+        assert_eq!(served_at(agent, FLOATING[0]), [""; 0]);
     }
 }

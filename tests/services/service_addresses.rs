@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use serde_json::{Value, json};
+
 use crate::common::{
-    TestAgent, Testbed, VtepAnnotation, address_echo_server, probe_addresses, wait_for,
+    ObjectSource, TestAgent, Testbed, VtepAnnotation, address_echo_server, probe_addresses,
+    wait_for,
 };
 
 /// A load-balancer pool with only six addresses. The pool is small so that the allocator's first
@@ -148,4 +151,117 @@ fn a_status_or_external_ip_takes_no_traffic_from_a_service_pod_or_node() {
         }
         assert_eq!(server("10.96.0.10", 8080), None);
     }
+}
+
+/// Returns a Service with one port. `a` is older than `b`, and so on.
+fn dated(name: char, port: u16) -> Value {
+    let number = u32::from(name);
+    json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {
+            "name": name, "namespace": "shop",
+            "creationTimestamp": format!("{}-01-01T00:00:00Z", 1900 + number),
+        },
+        "spec": { "clusterIP": format!("10.96.0.{number}"), "ports": [{ "port": port }] },
+    })
+}
+
+/// Returns a `LoadBalancer` Service that requests `ip`.
+fn balanced(name: char, port: u16, ip: &str) -> Value {
+    let mut service = dated(name, port);
+    service["spec"]["type"] = "LoadBalancer".into();
+    service["spec"]["loadBalancerIP"] = ip.into();
+    service
+}
+
+/// Waits until the agent serves exactly these Services and ports at `ip`.
+fn await_served(agent: &TestAgent, ip: &str, expected: &[(char, u16)]) {
+    let expected = expected.iter();
+    let expected: Vec<_> =
+        (expected.map(|(name, port)| format!("shop/{name} {ip}:{port}"))).collect();
+    wait_for(&format!("{expected:?}"), || {
+        let all = agent.services().frontends.into_iter();
+        let at = all.filter(|it| it.address.starts_with(&format!("{ip}:")));
+        let mut found: Vec<_> = at
+            .map(|it| format!("{} {}", it.service, it.address))
+            .collect();
+        found.sort();
+        found == expected
+    });
+}
+
+/// Lets an older and a newer Service claim what `m`, `n` and `o` hold.
+fn check_second_claimants(uses_api: bool) {
+    let [own, shared, external] = ["192.0.2.100", "192.0.2.101", "198.51.100.1"];
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let keys = format!("services = true\nexternal_ips = true\n[load_balancer]\n{POOL}");
+    let (mut source, mut agent) = ObjectSource::start(&bed, &node, uses_api, &keys);
+    let mut put = |service: Value| source.put(&bed, "services", &service);
+    let with_external = |name: char, ip: &str| {
+        let mut service = dated(name, 80);
+        service["spec"]["externalIPs"] = json!([ip]);
+        service
+    };
+    let sharing = |name: char, port: u16| {
+        let mut service = balanced(name, port, shared);
+        service["metadata"]["annotations"] = json!({ "viaduct/sharing": "web" });
+        service
+    };
+    put(balanced('m', 80, own));
+    put(with_external('n', external));
+    for (name, port) in [('a', 81), ('o', 80), ('z', 82)] {
+        put(sharing(name, port));
+    }
+    await_served(&agent, own, &[('m', 80)]);
+    await_served(&agent, external, &[('n', 80)]);
+    await_served(&agent, shared, &[('a', 81), ('o', 80), ('z', 82)]);
+
+    for name in ['a', 'z'] {
+        put(sharing(name, 80));
+    }
+    for (name, port) in [('b', 80), ('c', 81), ('y', 80)] {
+        let mut thief = balanced(name, port, own);
+        thief["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": own }] } });
+        put(thief);
+    }
+    for (name, ip) in [('d', own), ('e', external), ('x', external)] {
+        put(with_external(name, ip));
+    }
+    for marker in ['s', 't'] {
+        put(dated(marker, 80));
+        let ip = format!("10.96.0.{}", u32::from(marker));
+        await_served(&agent, &ip, &[(marker, 80)]);
+        for (name, holder) in [('d', 'm'), ('e', 'n'), ('x', 'n')] {
+            let [object, cause] = [name, holder].map(|it| format!("Service shop/{it}"));
+            wait_for(&format!("a problem with {object}"), || {
+                let mut problems = agent.status().problems.into_iter();
+                problems.any(|it| it.object.as_ref() == Some(&object) && it.text.contains(&cause))
+            });
+        }
+        wait_for("the losers to lack an IP", || {
+            agent
+                .problems_text()
+                .contains("5 of 7 LoadBalancer Services lack")
+        });
+        await_served(&agent, own, &[('m', 80)]);
+        await_served(&agent, external, &[('n', 80)]);
+        await_served(&agent, shared, &[('o', 80)]);
+        agent.kill();
+        agent.start();
+    }
+
+    // A released address goes to the oldest claimant.
+    put(with_external('n', "198.51.100.2"));
+    await_served(&agent, external, &[('e', 80)]);
+}
+
+#[test]
+fn the_first_holder_keeps_an_ip_or_port_with_an_api_server() {
+    check_second_claimants(true);
+}
+
+#[test]
+fn the_first_holder_keeps_an_ip_or_port_with_manifests() {
+    check_second_claimants(false);
 }

@@ -80,6 +80,21 @@ pub struct LoadBalancerService {
     pub local_backends: Option<String>,
 }
 
+impl LoadBalancerService {
+    /// Returns whether both Services may have the same IP.
+    pub fn can_share_with(&self, other: &Self) -> bool {
+        self.sharing.is_some()
+            && self.sharing == other.sharing
+            && self.local_backends == other.local_backends
+            && self.ports.is_disjoint(&other.ports)
+    }
+
+    /// Makes the Service lose any competition for an IP, whatever its age.
+    pub const fn rank_last(&mut self) {
+        self.created = u64::MAX;
+    }
+}
+
 /// The result of an allocation, keyed by Service name `N`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadBalancerAllocation<N> {
@@ -369,12 +384,7 @@ impl AllocatorState<'_> {
     /// every Service that already has the address can share it with `service`.
     fn is_available(&self, service: &LoadBalancerService, address: IpAddr) -> bool {
         let mut holders = self.holders.get(&address).into_iter().flatten();
-        holders.all(|other| {
-            service.sharing.is_some()
-                && service.sharing == other.sharing
-                && service.local_backends == other.local_backends
-                && service.ports.is_disjoint(&other.ports)
-        })
+        holders.all(|other| service.can_share_with(other))
     }
 
     fn check_requested(

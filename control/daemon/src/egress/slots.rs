@@ -138,7 +138,7 @@ impl Slots {
                     this.problems.push(Problem::new(
                         policy.reference(name),
                         "spec.egressGateway",
-                        format!("{ip} is the load-balancer IP of Service {service}"),
+                        format!("{ip} is an IP of Service {service}"),
                         "traffic that no other gateway of the policy can take is dropped",
                         "use a free IP, or give the Service another one",
                     ));

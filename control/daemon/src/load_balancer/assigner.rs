@@ -13,6 +13,7 @@ use viaduct_model::egress::EgressPolicy;
 use viaduct_model::{Cluster, Node, ObjectName, Objects, Problem, Service};
 use viaduct_reconciler::UnderlayAddresses;
 
+use super::holders::{Holders, LostClaims, served_external_ips};
 use super::lease_file::LeaseFile;
 use super::reserved::ReservedAddresses;
 use super::{
@@ -34,6 +35,8 @@ pub struct AssignedServices {
     pub(crate) reserved: BTreeSet<IpAddr>,
     /// The IPs that egress policies name and may not use, each with the Service that had it first.
     pub(crate) refused_egress_ips: BTreeMap<IpAddr, ObjectName>,
+    /// The addresses that Services claim and another Service holds.
+    pub(super) lost: LostClaims,
     /// The subnets of the underlay interface. Empty if the load balancer is off.
     pub(crate) subnets: BTreeSet<IpNet>,
     /// The Services that lack a load-balancer IP, and the reason for each. This list is filled in
@@ -78,12 +81,23 @@ pub struct AddressAssigner {
     routed: BTreeMap<IpAddr, String>,
     /// The egress IPs that a live gateway holds.
     egress_ips: BTreeSet<IpAddr>,
+    holders: Holders,
+    /// Whether the cluster has all its Services. Only then does a claim make a holder.
+    is_synced: bool,
 }
 
 impl AddressAssigner {
     /// Returns the result of the last update.
     pub fn assigned(&self) -> Arc<AssignedServices> {
         Arc::clone(&self.assigned)
+    }
+
+    /// Makes the following updates remember the holders of addresses, if the cluster `is_synced`.
+    pub(crate) fn track_holders(&mut self, config: &Config, is_synced: bool) {
+        self.holders.load(config);
+        if is_synced != self.is_synced {
+            (self.is_synced, self.inputs) = (is_synced, None);
+        }
     }
 
     /// Updates the lease tables of other nodes from their gossip records.
@@ -142,6 +156,13 @@ impl AddressAssigner {
         // Store the newest maps even if they are equal: they share structure with the next ones.
         if std::mem::replace(&mut self.inputs, inputs) != self.inputs {
             let mut assigned = self.assign(config, cluster);
+            let (lost, conflicts) = self.holders.resolve(config, &mut assigned.services);
+            if self.is_synced {
+                self.holders
+                    .remember(&cluster.services, &assigned.services, &lost);
+            }
+            assigned.lost = lost;
+            assigned.problems.extend(conflicts);
             let closed = ignored::closed_addresses(config, &assigned.services);
             assigned.problems.extend(closed);
             for (name, service) in &assigned.services {
@@ -167,6 +188,7 @@ impl AddressAssigner {
     ///
     /// No Service is given an IP that a policy names, so a Service that has one had it first. Only
     /// a status from another writer breaks that rule, and it loses to a gateway that holds the IP.
+    /// An external IP must also have been served before.
     fn refused_egress_ips(
         &mut self,
         config: &Config,
@@ -179,7 +201,7 @@ impl AddressAssigner {
         if named.is_empty() {
             return BTreeMap::new();
         }
-        let holders: BTreeMap<_, _> = if config.uses_manifests() {
+        let mut holders: BTreeMap<_, _> = if config.uses_manifests() {
             let file = self.file.get_or_insert_with(|| LeaseFile::open(config));
             let balanced = cluster
                 .services
@@ -193,6 +215,14 @@ impl AddressAssigner {
                 .filter(|(ip, _)| !self.egress_ips.contains(ip))
                 .collect()
         };
+        for (name, service) in &cluster.services {
+            let external = served_external_ips(config, service).iter().copied();
+            let contested =
+                external.filter(|it| named.contains(it) && !self.egress_ips.contains(it));
+            for address in contested.filter(|it| self.holders.held(name, *it)) {
+                holders.entry(address).or_insert(name);
+            }
+        }
         let refused = holders.into_iter().filter(|(ip, _)| named.contains(ip));
         refused.map(|(ip, name)| (ip, name.clone())).collect()
     }
@@ -227,11 +257,16 @@ impl AddressAssigner {
             return assigned;
         };
         let pools = pools(balancer, &assigned.subnets);
-        let requests = allocation_requests(&assigned.services, &ServiceAddresses::new());
+        let mut requests = allocation_requests(&assigned.services, &ServiceAddresses::new());
         // Without gossip, a node that has no leases would compute this allocation.
         let has_peers = self.routed.values().any(|it| *it != config.node.name);
         let fresh = (config.gossip.is_none() && has_peers)
             .then(|| allocate(&pools, &requests, &assigned.reserved));
+        for (name, request) in &mut requests {
+            if self.holders.is_edited(name, &assigned.services[name]) {
+                request.rank_last();
+            }
+        }
         let file = self.file.get_or_insert_with(|| LeaseFile::open(config));
         let ledger = &mut file.ledger;
         let leases = ledger.table.leases.clone();

@@ -5,6 +5,7 @@ mod assigner;
 pub(crate) mod attraction;
 mod backends;
 mod election;
+mod holders;
 mod ignored;
 mod lease_file;
 mod reserved;
@@ -24,6 +25,7 @@ use viaduct_model::{
 pub use self::assigner::{AddressAssigner, AssignedServices};
 pub(crate) use self::backends::{BackendTracker, NodeBackends, local_services, service_of};
 pub(crate) use self::election::{Election, EntryNodes, LiveNodes, Unannounced, live_nodes};
+pub(crate) use self::holders::refused_addresses_path;
 pub use self::ignored::IGNORED_VALUE;
 
 /// How long a node waits after startup or a loss of its underlay before it announces any IP. The
@@ -55,7 +57,12 @@ pub fn allocation(
     assigned: &AssignedServices,
     before: &ServiceAddresses,
 ) -> LoadBalancerAllocation<ObjectName> {
-    let requests = allocation_requests(&assigned.services, before);
+    let mut requests = allocation_requests(&assigned.services, before);
+    for (name, _) in &assigned.lost {
+        if let Some(request) = requests.get_mut(name) {
+            request.rank_last();
+        }
+    }
     let pools = pools(config, &assigned.subnets);
     allocate(&pools, &requests, &assigned.reserved)
 }

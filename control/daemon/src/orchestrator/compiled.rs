@@ -98,8 +98,10 @@ impl ClusterCompiler {
         state: Option<&ClusterState>,
         own_dns: &[IpAddr],
     ) -> Option<Arc<Services>> {
+        let state = state?;
         // The load balancer needs the addresses beside kube-proxy too.
-        let cluster = self.assigner.update(config, &state?.cluster);
+        self.assigner.track_holders(config, state.synced);
+        let cluster = self.assigner.update(config, &state.cluster);
         if !config.services {
             return None;
         }
