@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use crate::common::Transport::{Tcp, Udp};
 use crate::common::{
-    AgentSetup, Container, Node, PLUGINS, PYTHON, Runtime, Testbed, addresses,
+    AgentSetup, Container, Node, PLUGINS, PYTHON, Runtime, SHORT_TIMERS, Testbed, addresses,
     assert_no_container_state, local_api_config, one_agent, script, socket_address, two_agents,
+    wait_for,
 };
 
 /// Returns a copy of the mock container runtime `runtime` that requests the hostPort `mappings` in
@@ -242,4 +243,92 @@ fn a_pod_cannot_take_the_port_of_another_pod_the_agent_or_the_host() {
     agent.kill();
     agent.start();
     assert_refused();
+}
+
+#[test]
+fn without_an_api_server_only_podman_may_map_a_bound_port() {
+    let mut bed = Testbed::new();
+    let (node, mut agent) = one_agent(&mut bed);
+    let _server = node.namespace.serve("host", &[8080]);
+    let runtime = with_port_mappings(&Runtime::new(&agent), &json!([mapping(8080, "tcp", None)]));
+    let inside = bed.namespace("c");
+    let container = |arguments: &str| Container {
+        arguments: arguments.to_owned(),
+        ..Container::new(&inside)
+    };
+    for arguments in ["", "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web"] {
+        let (code, why) = runtime.call("ADD", &container(arguments)).failed();
+        assert!(code == 101 && why.contains("a process"), "{code} {why}");
+        agent.kill();
+        agent.start();
+    }
+    runtime.add(&container("K8S_POD_NAME=web"));
+}
+
+#[test]
+fn a_node_port_or_a_later_socket_on_a_host_port_is_reported() {
+    let mut bed = Testbed::new();
+    let more = local_api_config(bed.directory.path()) + "services = true\n";
+    let node = bed.node(1, 1);
+    let service = |name: &str, host: u8, port: u16| {
+        json!({
+            "metadata": { "name": name, "namespace": "bank" },
+            "spec": {
+                "type": "NodePort", "clusterIP": format!("10.96.0.{host}"),
+                "ports": [{ "port": 80, "nodePort": port }],
+            },
+        })
+    };
+    let mut api = node.namespace.api_server(&json!({
+        "nodes": [{
+            "metadata": { "name": bed.node_name(1) },
+            "spec": { "podCIDRs": ["10.244.1.0/24", "fd00:10:244:1::/64"] },
+            "status": { "addresses": [{ "type": "InternalIP", "address": "192.0.2.1" }] },
+        }],
+        "services": [service("early", 10, 30001)],
+    }));
+    let setup = AgentSetup {
+        more: &more,
+        environment: SHORT_TIMERS,
+        ..AgentSetup::default()
+    };
+    let mut agent = bed.agent_with(&node, &[], &[], &setup);
+    for (name, wanted) in [
+        ("a", mapping(30001, "tcp", None)),
+        ("b", mapping(30002, "tcp", None)),
+        ("c", mapping(8080, "tcp", None)),
+        ("apart", mapping(30001, "udp", None)),
+    ] {
+        with_port_mappings(&Runtime::new(&agent), &json!([wanted])).add(&Container {
+            arguments: format!("K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}"),
+            ..Container::new(&bed.namespace(name))
+        });
+    }
+    api.apply(&json!({ "services": [service("late", 11, 30002)] }));
+    let socket = node.namespace.enter(|| TcpListener::bind("0.0.0.0:8080"));
+    let socket = socket.expect("bound");
+    for restarts in [false, true] {
+        if restarts {
+            agent.kill();
+            agent.start();
+        }
+        for (pod, port, rival) in [
+            ("a", 30001, "Service bank/early"),
+            ("b", 30002, "Service bank/late"),
+            ("c", 8080, "a process of the host at 0.0.0.0:8080"),
+        ] {
+            let text = format!(
+                "shop/{pod}: spec.containers: hostPort {port} (tcp) is also a port of {rival}"
+            );
+            wait_for(&text, || {
+                agent.problems_text().contains(&text) && agent.log().contains(&text)
+            });
+        }
+        assert!(!agent.problems_text().contains("(udp)"));
+    }
+    api.await_event(|it| it["regarding"]["name"] == "b");
+    drop(socket);
+    wait_for("the problem to end", || {
+        !agent.problems_text().contains("hostPort 8080")
+    });
 }

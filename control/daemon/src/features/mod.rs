@@ -8,6 +8,7 @@ mod bgp;
 mod dns;
 mod domains;
 mod egress;
+mod host_ports;
 mod load_balancer;
 
 use std::convert::Infallible;
@@ -27,6 +28,7 @@ use viaduct_reconciler::{AgentHandle, StatusHandle};
 use self::bgp::Bgp;
 use self::dns::Dns;
 use self::egress::EgressIps;
+use self::host_ports::HostPorts;
 use self::load_balancer::LoadBalancer;
 use crate::bgp::BgpManager;
 use crate::datapath::shared_router::SharedRouter;
@@ -162,6 +164,7 @@ impl Features {
                 domains,
                 Arc::new(bgp),
                 Arc::new(EgressIps::default()),
+                Arc::new(HostPorts::default()),
             ],
         }
     }

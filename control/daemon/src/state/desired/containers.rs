@@ -145,8 +145,8 @@ impl DesiredState {
             return Ok(());
         }
         let mut held = host_sockets::of_agent(&self.config);
-        // Outside a cluster, a runtime such as podman binds the port itself, to reserve it.
-        if self.config.has_api_servers() && container.pod.is_some() {
+        // Only podman names a container without a pod. It binds the port itself, to reserve it.
+        if container.pod.is_some() || container.name.is_none() {
             held.extend(host_sockets::of_servers());
         }
         for (index, mapping) in wanted.iter().enumerate() {

@@ -15,16 +15,16 @@ const UNCONNECTED: &str = "07";
 
 /// A local address that receives traffic.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct HeldPort {
+pub(crate) struct HeldPort {
     protocol: Protocol,
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     /// The holder's name, for messages.
     pub(super) holder: &'static str,
 }
 
 impl HeldPort {
     /// Returns whether `mapping` would match packets for this port.
-    pub(super) fn conflicts_with(&self, mapping: &HostPort) -> bool {
+    pub(crate) fn conflicts_with(&self, mapping: &HostPort) -> bool {
         let own = self.address.ip().to_canonical();
         // `[::]` usually accepts IPv4 too.
         let covers = |host: IpAddr| {
@@ -59,7 +59,7 @@ pub(super) fn of_agent(config: &Config) -> Vec<HeldPort> {
 }
 
 /// Returns the ports of the servers in this network namespace (proc_net(5)).
-pub(super) fn of_servers() -> Vec<HeldPort> {
+pub(crate) fn of_servers() -> Vec<HeldPort> {
     let mut all = Vec::new();
     for (table, protocol, state) in [
         ("tcp", Protocol::Tcp, LISTEN),

@@ -7,7 +7,7 @@
 
 mod containers;
 mod duplicates;
-mod host_sockets;
+pub(crate) mod host_sockets;
 mod recovery;
 mod reload;
 
