@@ -3,9 +3,10 @@
 use serde_json::json;
 use viaduct_api::status::PodPrefix;
 
+use crate::common::Transport::Udp;
 use crate::common::{
     self, AgentSetup, Container, LONG_HEARTBEAT, Runtime, Testbed, addresses,
-    assert_no_container_state, one_agent_with, wait_for,
+    assert_no_container_state, one_agent_with, socket_address, wait_for,
 };
 
 /// Starts a node whose second network has the pod prefixes `prefixes`. Returns the node, its agent,
@@ -175,4 +176,61 @@ fn moved_container_keeps_its_address() {
     reached(&stays);
     at(&new).del(&Container::new(&there));
     third.await_routes(&[1, 2]);
+}
+
+/// A pod's MAC is only used on its own veth, so two pods may have the same one.
+#[test]
+fn the_first_holder_keeps_its_ip_and_interface_and_may_share_its_mac() {
+    let mut bed = Testbed::new();
+    let (node, mut agent) = one_agent_with(&mut bed, &AgentSetup::default());
+    let (pod, spare) = (bed.pod(&node, "cmd", 8), bed.pod(&node, "spare", 9));
+    let insides = ["first", "twin", "late"].map(|name| bed.namespace(name));
+    let [first, twin, late] = insides.each_ref().map(Container::new);
+    let runtime = Runtime::new(&agent);
+    let requesting = |ip: &str| {
+        runtime.with(json!({ "runtimeConfig": { "ips": [ip], "mac": "02:00:00:00:07:07" } }))
+    };
+    let add = |interface: &str, ip: &str| {
+        format!("pod add --name by-{interface}-{ip} --interface {interface} --address {ip}")
+    };
+    let result = requesting("10.244.1.6").add(&first);
+    requesting("10.244.1.7").add(&twin);
+    agent.assert_command(&add(&pod.interface, &pod.v4()));
+    let of_container = result["interfaces"][0]["name"].as_str().expect("a name");
+    let holders = [
+        (&insides[0], "10.244.1.6"),
+        (&insides[1], "10.244.1.7"),
+        (&pod.namespace, "10.244.1.8"),
+    ];
+    let _servers = holders.map(|(namespace, ip)| namespace.serve(ip, &[80]));
+    for restarts in [false, true] {
+        if restarts {
+            agent.kill();
+            agent.start();
+        }
+        for (_, ip) in holders {
+            let (_, why) = requesting(ip).call("ADD", &late).failed();
+            assert!(why.contains(ip), "{why}");
+            let (succeeded, why) = agent.command(&add(&spare.interface, ip));
+            assert!(!succeeded && why.contains(ip), "{why}");
+        }
+        for interface in [of_container, &pod.interface] {
+            let (succeeded, why) = agent.command(&add(interface, &spare.v4()));
+            assert!(!succeeded && why.contains(interface), "{why}");
+        }
+        let same_name = Container {
+            namespace: first.namespace.clone(),
+            ..late.clone()
+        };
+        let (_, why) = runtime.call("ADD", &same_name).failed();
+        assert!(why.contains("has an interface eth0 already"), "{why}");
+        for (client, _) in holders {
+            for (_, ip) in holders {
+                wait_for(&format!("{} to reach {ip}", client.name), || {
+                    let flow = client.flow(Udp, socket_address(ip, 80), 0);
+                    flow.expect("a route").responder().as_deref() == Some(ip)
+                });
+            }
+        }
+    }
 }

@@ -148,6 +148,30 @@ fn the_ptr_record_of_a_headless_service_comes_first() {
 }
 
 #[test]
+fn a_hostname_and_subdomain_belong_to_their_namespace() {
+    let objects = |namespace: &str, address: &str| {
+        format!(
+            "---\n{{apiVersion: v1, kind: Service, metadata: {{name: db, namespace: {namespace}}}, \
+             spec: {{clusterIP: None}}}}\n---\n{{apiVersion: discovery.k8s.io/v1, \
+             kind: EndpointSlice, metadata: {{name: db, namespace: {namespace}, \
+             labels: {{kubernetes.io/service-name: db}}}}, addressType: IPv4, \
+             endpoints: [{{addresses: [{address}], hostname: db-0}}]}}\n"
+        )
+    };
+    let tenants = [("bank", "10.244.1.1"), ("shop", "10.244.1.2")];
+    let each = tenants.map(|(namespace, address)| objects(namespace, address));
+    let both = load_cluster(&each.concat());
+    for first in [&each[0], &each[1], &each.concat()] {
+        let mut names = names(&load_cluster(first));
+        names.update(&both);
+        for (namespace, address) in tenants {
+            let name = format!("db-0.db.{namespace}.svc.cluster.local.");
+            assert_eq!(record_data(&names, &name, RecordType::A), [address]);
+        }
+    }
+}
+
+#[test]
 fn nxdomain_is_distinguished_from_nodata() {
     let names = names(&load_cluster(SHOP));
     let missing = [

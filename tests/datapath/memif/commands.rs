@@ -1,6 +1,6 @@
 //! Tests of memif ports that `pod add` requests.
 
-use viaduct_router::memif::ClientOptions;
+use viaduct_router::memif::{Client, ClientOptions};
 
 use super::rig::{PORT, exchange, open};
 use crate::common::{
@@ -51,6 +51,8 @@ fn add_and_restart(released: Option<String>) {
     let mut check = |agent: &TestAgent| {
         near.namespace.await_ping(&pod.v4());
         app.connect(&ClientOptions::default());
+        let connect = || Client::connect("@viaduct/memif", &ClientOptions::default());
+        assert!(pod.namespace.enter(connect).is_err(), "a second client");
         let mut flow = open(&near.namespace, Transport::Udp, &pod.v4(), PORT);
         assert_eq!(exchange(&mut flow, SMALL).server, "app");
         let (_, text) = agent.command("interfaces");
