@@ -347,6 +347,50 @@ fn without_the_fallback_host_traffic_is_shaped_or_policed() {
 }
 
 #[test]
+fn without_the_fallback_or_a_policer_host_traffic_is_blocked() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (slow, host) = (bed.pod(&node, "slow", 2), &node.namespace);
+    let free = bed.pod(&node, "free", 3);
+    slow.add_host_routes(&node);
+    free.add_host_routes(&node);
+    // These leave no room for a tbf qdisc, or for an egress filter.
+    let foreign_root = "tc qdisc replace dev veth-slow root handle 1: pfifo";
+    host.run(foreign_root);
+    host.run("tc qdisc add dev veth-slow ingress");
+    let setup = AgentSetup {
+        slow_path: "enabled = false",
+        environment: SHORT_TIMERS,
+        ..AgentSetup::default()
+    };
+    let mut agent = bed.agent_with(&node, &[&slow, &free], &[], &setup);
+    let key = format!("[[pods]]\ningress_rate = {RATE}");
+    agent.reload(|it| it.replacen("[[pods]]", &key, 1));
+    let await_block = || wait_for("the block", || host.ping(&slow.v4(), 1, 56) == 0);
+    await_block();
+    wait_for("the problem", || {
+        agent.problems_text().contains("pod veth-slow is blocked")
+    });
+    host.await_ping(&free.v4());
+    host.run("nft flush ruleset");
+    await_block();
+
+    // The block outlasts the agent, and the next one lifts it.
+    agent.kill();
+    assert_eq!(host.ping(&slow.v4(), 1, 56), 0);
+    host.run("tc qdisc delete dev veth-slow root");
+    agent.start();
+    host.await_ping(&slow.v4());
+    assert_capped(host, &slow.namespace, &slow.v4());
+
+    host.run(foreign_root);
+    await_block();
+    agent.kill();
+    agent.cleanup();
+    assert_eq!(host.run("nft list tables"), "");
+}
+
+#[test]
 fn workers_and_qdiscs_share_one_rate() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);

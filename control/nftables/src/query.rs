@@ -81,6 +81,16 @@ pub async fn delete_table() -> Result<(), NftError> {
     blocking(NftSocket::open()?, delete).await?
 }
 
+/// Replaces Viaduct's table with `table`, in one transaction.
+///
+/// # Errors
+///
+/// If the kernel refuses.
+pub async fn replace_table(table: Table) -> Result<(), NftError> {
+    let write = move |socket: &NftSocket| socket.commit(Batch::new(TABLE, &diff::rewrite(&table))?);
+    blocking(NftSocket::open()?, write).await?
+}
+
 /// Returns whether the kernel lacks a feature that `table` uses. Nothing is installed. If the test
 /// fails for any other reason, the result is `false`.
 pub async fn is_unsupported(table: Table) -> bool {

@@ -210,12 +210,13 @@ pub trait DataPlane: Send {
         Ok(())
     }
 
-    /// Replaces the policers, and returns the number of packets that each has dropped.
+    /// Replaces the policers, and returns the number of packets that each has dropped, or `None`
+    /// for one that is not attached.
     ///
     /// # Errors
     ///
     /// Fails if the update could not be applied in full.
-    fn set_policers(&mut self, _policers: &[Policer]) -> Result<Vec<u64>, DataPlaneError> {
+    fn set_policers(&mut self, _policers: &[Policer]) -> Result<Vec<Option<u64>>, DataPlaneError> {
         Ok(Vec::new())
     }
 

@@ -90,8 +90,10 @@ pub struct ShapingStatus {
     pub drops: BTreeMap<String, ShapingDrops>,
     /// The error for each pod whose qdiscs cannot be added.
     pub failed: BTreeMap<String, String>,
-    /// The reason why the policers that stand in for those qdiscs may not work.
-    pub policer_error: Option<String>,
+    /// Those of these pods for which policers stand in.
+    pub policed: BTreeSet<String>,
+    /// The reason why the others cannot be blocked, on a node without the kernel fallback.
+    pub block_error: Option<String>,
 }
 
 /// The packets that exceeded a pod's bandwidth limits while the queue was full.

@@ -17,11 +17,12 @@ pub(super) type PolicerRate = [u64; 2];
 pub(super) type PolicerState = [u64; 2];
 
 impl BpfDatapath {
-    /// Replaces the policers, and returns the number of packets that each has dropped.
+    /// Replaces the policers, and returns the number of packets that each has dropped, or `None`
+    /// for one whose tc program is not attached.
     ///
     /// # Errors
-    /// Fails if a map cannot be updated, or if a policer's tc program is not attached.
-    pub fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<u64>, RouterError> {
+    /// Fails if a map cannot be updated.
+    pub fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<Option<u64>>, RouterError> {
         let doing = "cannot update the pods' policers";
         let failed = |error: std::io::Error| RouterError::new(doing, error.to_string());
         let states = &mut self.maps.policer_states;
@@ -32,7 +33,9 @@ impl BpfDatapath {
             if state.is_none() {
                 states.write(&key, &[0; 2]).map_err(failed)?;
             }
-            drops.push(state.map_or(0, |[_, drops]| drops));
+            let hook = [TcEgress, TcIngress][usize::from(policer.is_from_pod)];
+            let is_attached = self.links.contains_key(&(hook, policer.ifindex));
+            drops.push(is_attached.then(|| state.map_or(0, |[_, drops]| drops)));
             rates.insert(
                 key,
                 [policer.bytes_per_second.max(1), policer.burst_bytes.into()],
@@ -46,15 +49,6 @@ impl BpfDatapath {
             }
         }
         self.maps.policers.replace(rates, doing)?;
-        for policer in policers {
-            let hook = [TcEgress, TcIngress][usize::from(policer.is_from_pod)];
-            if !self.links.contains_key(&(hook, policer.ifindex)) {
-                return Err(RouterError::new(
-                    doing,
-                    "a pod has no tc program".to_owned(),
-                ));
-            }
-        }
         Ok(drops)
     }
 }

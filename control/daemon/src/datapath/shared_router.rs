@@ -303,7 +303,7 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.set_interlocked(interfaces, selected))
     }
 
-    fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<u64>, DataPlaneError> {
+    fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<Option<u64>>, DataPlaneError> {
         self.write(|it| it.programs.set_policers(policers))
     }
 

@@ -10,16 +10,19 @@ use crate::problem::{NodeProblem, Subject};
 pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>) {
     let (mut of_objects, mut of_node) = (Vec::new(), Vec::new());
     let pods = std::cell::LazyCell::new(|| PodLookup::new(view.state));
-    let state = if view.agent.slow_path.is_some() {
-        "blocked"
-    } else if let Some(error) = &view.agent.shaping.policer_error {
-        &format!("possibly unlimited in its traffic with hosts ({error})")
-    } else {
-        "policed instead of shaped in its traffic with hosts"
-    };
     for port in &view.agent.ports {
-        let Some(error) = view.agent.shaping.failed.get(&port.name) else {
+        let shaping = &view.agent.shaping;
+        let Some(error) = shaping.failed.get(&port.name) else {
             continue;
+        };
+        let state = if view.agent.slow_path.is_some() {
+            "blocked"
+        } else if shaping.policed.contains(&port.name) {
+            "policed instead of shaped in its traffic with hosts"
+        } else if let Some(error) = &shaping.block_error {
+            &format!("unlimited in its traffic with hosts, which nftables cannot block ({error})")
+        } else {
+            "blocked in its traffic with hosts"
         };
         let cause = format!("its bandwidth limit cannot be applied: {error}");
         let fix = "load the modules sch_tbf, ifb, cls_u32 and act_mirred, and remove any other \

@@ -134,10 +134,12 @@ impl<D: DataPlane> Agent<D> {
             underlay_at: Instant::now() + UNDERLAY_INTERVAL,
         };
         agent.sync_policies();
-        agent.sync_shaping().await;
+        agent.apply_limits().await;
         agent.dirty.ports.extend(agent.reconciler.ports.ids());
         let dirty = std::mem::take(&mut agent.dirty);
         agent.resync_or_retry(dirty).await;
+        // Only an attached pod is known to have its policers.
+        agent.sync_shaping().await;
         // Install the pods' rules now: the kernel may need them very soon.
         agent.sync_pod_state();
         agent.update_path_mtu_listener();

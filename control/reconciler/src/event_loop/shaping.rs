@@ -10,8 +10,16 @@ use crate::data_plane::DataPlane;
 use crate::fallback::shaping;
 
 impl<D: DataPlane> Agent<D> {
-    /// Applies the limits on a node without the kernel fallback.
+    /// Enforces the limits on a node without the kernel fallback, or else blocks their pods.
     pub(super) async fn sync_shaping(&mut self) {
+        self.apply_limits().await;
+        if self.fallback.is_none() {
+            self.shaping.block_unlimited().await;
+        }
+    }
+
+    /// Adds the qdiscs and policers of a node without the kernel fallback.
+    pub(super) async fn apply_limits(&mut self) {
         if self.fallback.is_some() {
             return;
         }

@@ -10,6 +10,7 @@ use viaduct_nftables::query;
 
 use crate::host_firewall::ForwardRule;
 use crate::netns_id::NetnsId;
+use crate::ruleset::unshaped;
 use crate::server_interface::{self, remove_server_interface};
 use crate::sysctls::store::{self, SysctlFileOrigin, SysctlStore};
 
@@ -106,7 +107,8 @@ impl Leftovers {
         }
         // Routes and addresses carry no node name. They belong to the namespace's only agent, which
         // a device, the table or the file identifies.
-        let kernel = owner.is_some() || origin == SysctlFileOrigin::Here;
+        let blocks_pods = matches!(&comment, Ok(Some(it)) if it == unshaped::TABLE_COMMENT);
+        let kernel = owner.is_some() || origin == SysctlFileOrigin::Here || blocks_pods;
         if let Some(error) = comment.as_ref().err().filter(|_| !kernel) {
             return Err(LeftoversError::Unread(error.to_string()));
         }

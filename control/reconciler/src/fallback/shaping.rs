@@ -6,6 +6,7 @@
 //! Without the kernel fallback, the workers forward and limit the traffic between pods. The qdiscs
 //! see all other traffic, and get the rate that the workers have left over in the last second. A pod
 //! whose qdiscs cannot be added then gets eBPF policers, because such nodes need not have nftables.
+//! If those cannot be attached either, a table with only the blocking rules is the last resort.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,11 +15,13 @@ use tracing::warn;
 use viaduct_config::RateConfig;
 use viaduct_ir::Policer;
 use viaduct_netlink::{Kernel, KernelError, LinkInfo, TokenBucket};
+use viaduct_nftables::{NftError, query};
 
 use super::inputs::with_own_interfaces;
 use crate::data_plane::{DataPlane, DataPlaneError};
 use crate::interval::periodic;
 use crate::options::{AgentOptions, PortOptions};
+use crate::ruleset::unshaped;
 use crate::status::{ShapingDrops, ShapingStatus};
 
 /// An IFB device has this prefix, followed by the pod interface's ifindex in hexadecimal.
@@ -48,9 +51,11 @@ pub(crate) struct Shaping {
     applied: BTreeMap<u32, PodLimits>,
     /// The interfaces in `applied` whose limits could not be applied, each with the problem.
     failed: BTreeMap<u32, String>,
-    /// The drops of their policers, by ifindex and [`Policer::is_from_pod`].
+    /// The drops of their attached policers, by ifindex and [`Policer::is_from_pod`].
     policed: BTreeMap<(u32, bool), u64>,
-    policer_error: Option<String>,
+    /// The interfaces that the table of last resort blocks, or `None` if that is unknown.
+    blocked: Option<Vec<String>>,
+    block_error: Option<String>,
     checked: Option<Instant>,
     /// The workers' traffic, by pod name.
     workers: BTreeMap<String, WorkerTraffic>,
@@ -189,10 +194,32 @@ impl Shaping {
             }
         }
         let keys = policers.iter().map(|it| (it.ifindex, it.is_from_pod));
-        let drops = data_plane.set_policers(&policers);
-        self.policer_error = drops.as_ref().err().map(ToString::to_string);
-        self.policed = keys.zip(drops?).collect();
+        self.policed.clear();
+        let drops = keys.zip(data_plane.set_policers(&policers)?);
+        self.policed = drops.filter_map(|(key, it)| Some((key, it?))).collect();
         Ok(())
+    }
+
+    /// Returns whether each limit of a pod has a policer.
+    fn is_policed(&self, pod: &PodLimits) -> bool {
+        let has_policer = |is_from_pod| self.policed.contains_key(&(pod.link.index, is_from_pod));
+        (pod.to_pod.is_none() || has_policer(false))
+            && (pod.from_pod.is_none() || has_policer(true))
+    }
+
+    /// Blocks the kernel's traffic of the pods that have neither qdiscs nor policers. Call this only
+    /// without the kernel fallback, whose table has the same name.
+    pub(crate) async fn block_unlimited(&mut self) {
+        let failed = self.failed.keys().filter_map(|it| self.applied.get(it));
+        let unlimited = failed.filter(|it| !self.is_policed(it));
+        let wanted: Vec<_> = unlimited.map(|it| it.link.name.clone()).collect();
+        let is_known = self.blocked.as_ref() == Some(&wanted);
+        if is_known && wanted.is_empty() {
+            return;
+        }
+        let result = block(&wanted, is_known).await;
+        self.blocked = result.is_ok().then_some(wanted);
+        self.block_error = result.err().map(|it| it.to_string());
     }
 
     /// Reads the qdiscs' drop counters, and lists the pods that lack a qdisc.
@@ -213,13 +240,31 @@ impl Shaping {
         Ok(ShapingStatus {
             drops: pods().map(|it| (it.pod.clone(), drops(it))).collect(),
             failed: pods().filter_map(error).collect(),
-            policer_error: self.policer_error.clone(),
+            policed: (pods().filter(|it| self.is_policed(it)))
+                .map(|it| it.pod.clone())
+                .collect(),
+            block_error: self.block_error.clone(),
         })
     }
 }
 
-/// Removes the qdiscs, filters and IFB devices of all limits.
+/// Writes the table that blocks `interfaces`, or removes it if there are none. `is_known` says that
+/// the last table had the same ones.
+async fn block(interfaces: &[String], is_known: bool) -> Result<(), NftError> {
+    let exists = query::table_comment().await?.as_deref() == Some(unshaped::TABLE_COMMENT);
+    if interfaces.is_empty() && exists {
+        query::delete_table().await?;
+    } else if !(interfaces.is_empty() || exists && is_known) {
+        query::replace_table(unshaped::table(interfaces)).await?;
+    }
+    Ok(())
+}
+
+/// Removes the qdiscs, filters and IFB devices of all limits, and the table of last resort.
 pub(crate) async fn remove_all(kernel: &Kernel, links: &[LinkInfo]) -> Result<(), KernelError> {
+    if let Err(error) = block(&[], false).await {
+        warn!(%error, "cannot unblock the pods whose bandwidth limits failed");
+    }
     let shaped = kernel.shaped_interfaces().await?;
     remove_unwanted(kernel, &BTreeMap::new(), &ifb_devices(links), &shaped).await
 }

@@ -23,7 +23,7 @@ pub(crate) mod render;
 mod shared_hooks;
 mod source_grants;
 mod source_nat;
-mod unshaped;
+pub(crate) mod unshaped;
 mod unused_ports;
 
 use std::net::{IpAddr, Ipv4Addr};
