@@ -6,9 +6,9 @@
 //! |---|---|---|
 //! | `Starting` | The first sync pass is running | The pass waits for the write |
 //! | `Unsynced` | No pass has completed | The table is written before any device or route |
-//! | `Outdated` | The table writer lacks the current policies | Attached pods stay as they are |
-//! | `Submitted` | The kernel may lack the current policies | Attached pods stay as they are |
-//! | `Installed` | The kernel has the current policies | Selected pods leave the workers |
+//! | `Outdated` | The table writer lacks the current policies | The eBPF policy maps are off |
+//! | `Submitted` | The kernel may lack the current policies | The eBPF policy maps are off |
+//! | `Installed` | The kernel has the current policies | The eBPF policy maps are on |
 //!
 //! | Event | From | To |
 //! |---|---|---|

@@ -32,6 +32,7 @@ mod untracked;
 mod variant;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -215,6 +216,14 @@ impl PolicyRules {
     }
 }
 
+/// Returns whether `table` has policy rules for the local pod with this address.
+pub fn selects(table: &Table, address: IpAddr) -> bool {
+    table.contains(
+        &for_family(SELECTED, Family::of(address)),
+        &Element::new(address),
+    )
+}
+
 /// Returns a table with the sets of the local pods that `policies` select.
 fn selected_pod_sets(policies: &Policies) -> Table {
     let mut table = Table::default();
@@ -240,7 +249,6 @@ fn selected_pod_sets(policies: &Policies) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
 
     use viaduct_ir::{Isolation, PodSets, PolicyAction, PolicyPeers, RuleMatch};
 

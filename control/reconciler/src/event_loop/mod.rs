@@ -380,7 +380,8 @@ impl<D: DataPlane> Agent<D> {
             .set_ruleset_epoch(fallback.ruleset_epoch());
         let state = fallback.refresh_ruleset_state();
         if let Some(policies) = fallback.policies() {
-            let changed = self.reconciler.update_policies(policies, state);
+            let installed = fallback.installed_table();
+            let changed = self.reconciler.update_policies(policies, state, installed);
             self.dirty.ports.extend(changed);
         }
     }

@@ -292,6 +292,11 @@ impl Fallback {
         self.state
     }
 
+    /// Returns the nftables table that the kernel has, if that is known.
+    pub(crate) const fn installed_table(&self) -> Option<&Table> {
+        self.firewall.table.installed()
+    }
+
     /// Returns the number of completed nftables transactions.
     pub(crate) const fn ruleset_epoch(&self) -> u32 {
         self.firewall.table.writes()

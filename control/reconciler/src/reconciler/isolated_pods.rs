@@ -1,8 +1,8 @@
 //! Handles pods that a network policy selects. The eBPF programs (`router/bpf/policy/policy.h`) and the
 //! kernel evaluate their connections, and workers receive only the flows that those allow.
 //!
-//! Enforcement starts only after a pod's rules are installed. It ends as soon as no policy
-//! selects the pod, whether or not its rules have been removed.
+//! Enforcement starts once a pod's rules are installed, even if later updates keep the table busy.
+//! It ends as soon as no policy selects the pod, whether or not its rules have been removed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,7 +12,8 @@ use std::time::Instant;
 use tracing::{info, warn};
 use viaduct_fib::PortId;
 use viaduct_ir::Policies;
-use viaduct_policy::ruleset::PolicyRuleset;
+use viaduct_nftables::Table;
+use viaduct_policy::ruleset::{PolicyRuleset, selects};
 
 use super::Reconciler;
 use super::backoff::InterfaceBackoff;
@@ -26,8 +27,8 @@ use crate::rules_first::RulesetState;
 #[derive(Debug, Default)]
 pub(super) struct PolicyEnforcement {
     policies: Arc<Policies>,
-    /// The state of the nftables rules for `policies`.
-    ruleset: RulesetState,
+    /// The selected addresses for which the kernel's nftables table has no rules yet.
+    awaiting_rules: BTreeSet<IpAddr>,
     /// The policies whose generation the datapath has, and whether it also has their tables.
     in_datapath: Option<(Arc<PolicyRuleset>, bool)>,
     /// Whether the last update of the datapath's list of blocked pods failed. The datapath blocks
@@ -40,6 +41,10 @@ impl PolicyEnforcement {
     pub(super) fn selects(&self, pod: &PortOptions) -> bool {
         let mut addresses = pod.addresses.iter();
         pod.network == 0 && addresses.any(|it| self.policies.selects(it))
+    }
+
+    fn awaits_rules(&self, pod: &PortOptions) -> bool {
+        (pod.addresses.iter()).any(|it| self.awaiting_rules.contains(it))
     }
 
     /// Returns whether every address of `pod` is isolated by a network policy. Audit-only policies
@@ -79,18 +84,20 @@ impl PolicyEnforcement {
 }
 
 impl<D: DataPlane> Reconciler<D> {
-    /// Records the network policies and the state of their nftables rules. Returns the pods that
-    /// must be reconciled because of this update.
+    /// Records the network policies, the state of their nftables rules, and the `installed` table.
+    /// Returns the pods that must be reconciled because of this update.
     pub(crate) fn update_policies(
         &mut self,
         compiled: &Arc<PolicyRuleset>,
         ruleset: RulesetState,
+        installed: Option<&Table>,
     ) -> Vec<PortId> {
         self.policies
             .sync_datapath(&mut self.data_plane, compiled, ruleset.is_installed());
         let policies = &compiled.policies;
         let before = std::mem::replace(&mut self.policies.policies, Arc::clone(policies));
-        self.policies.ruleset = ruleset;
+        let lacks_rules = |address: &IpAddr| !installed.is_some_and(|it| selects(it, *address));
+        self.policies.awaiting_rules = policies.addresses().filter(lacks_rules).collect();
         if before.isolated != policies.isolated || before.audited != policies.audited {
             self.sync_kernel_addresses();
             // Lift the interlock before the rules are removed, or it would block the pod's traffic.
@@ -100,7 +107,7 @@ impl<D: DataPlane> Reconciler<D> {
             let isolated = self.policies.selects(&port.options);
             match port.state {
                 EndpointState::Up { .. } if port.is_policy_enforced() => !isolated,
-                EndpointState::Up { .. } => isolated && ruleset.is_installed(),
+                EndpointState::Up { .. } => isolated && !self.policies.awaits_rules(&port.options),
                 EndpointState::Isolated { .. } => !isolated,
                 // A pod that is down is checked again anyway.
                 EndpointState::Down(_) => false,
@@ -155,7 +162,7 @@ impl<D: DataPlane> Reconciler<D> {
             port.is_policy_enforced(),
         );
         let attached = port.attached().is_some();
-        if policed == was || (policed && attached && !self.policies.ruleset.is_installed()) {
+        if policed == was || (policed && attached && self.policies.awaits_rules(&port.options)) {
             return false;
         }
         if policed

@@ -1,8 +1,13 @@
 //! Tests for adding, removing and changing pods.
 
+use viaduct_ir::{Isolation, Policies};
+use viaduct_nftables::Table;
+use viaduct_policy::ruleset::PolicyRules;
+
 use super::*;
 use crate::binding::{InterfaceBinding, InterfaceId};
 use crate::options::UnderlayAddresses;
+use crate::rules_first::RulesetState;
 
 #[test]
 fn startup_applies_the_desired_state() {
@@ -245,6 +250,32 @@ fn pod_detaches_and_reattaches_with_its_interface() {
     assert_eq!(node.log.take(), A_UP);
     assert_eq!(node.local("10.42.1.10"), Some(PortId(1)));
     assert_eq!(node.port_state(), PortState::Up);
+}
+
+/// A node with constant Service updates may never have all of its desired rules.
+#[test]
+fn a_first_policy_waits_only_for_its_pods_rules() {
+    let mut node = start();
+    let isolation = Isolation {
+        ingress: Some(Arc::default()),
+        egress: None,
+    };
+    let mut policies = Policies::default();
+    (policies.isolated).insert([10, 42, 1, 10].into(), Arc::new(isolation));
+    let rules = PolicyRules::new(&Arc::new(policies), &[]).ruleset();
+    let rules = Arc::new(rules);
+    for (installed, is_enforced) in [
+        (None, false),
+        (Some(&Table::default()), false),
+        (Some(&rules.table), true),
+    ] {
+        let changed = (node.reconciler).update_policies(&rules, RulesetState::Submitted, installed);
+        assert_eq!(changed.contains(&PortId(1)), is_enforced);
+        node.see_port(&pod(11));
+        node.settle();
+        let state = node.port_state();
+        assert_eq!(matches!(state, PortState::Kernel { .. }), is_enforced);
+    }
 }
 
 #[test]
