@@ -270,9 +270,27 @@ fn full_table_of_held_back_handshakes_denies_only_their_pod() {
     wait_for("another pod's connection", || connects(near));
 }
 
+/// Starts a cluster whose first node keeps closed connections for ten minutes.
+fn with_long_time_wait() -> Topology<3> {
+    let mut cluster = Topology::web_service("");
+    let node = &cluster.nodes[0].namespace;
+    node.run("sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_time_wait=600");
+    cluster.agents[0].stop();
+    cluster.agents[0].start();
+    cluster
+}
+
 #[test]
 fn full_table_of_closed_connections_yields_only_the_heaviest_pods() {
-    let cluster = Topology::web_service("");
+    check_eviction(&Topology::web_service(""));
+}
+
+#[test]
+fn full_table_of_closed_connections_yields_with_a_long_time_wait() {
+    check_eviction(&with_long_time_wait());
+}
+
+fn check_eviction(cluster: &Topology<3>) {
     let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0].namespace);
     let (load, _server) = (Load::new(node), address_echo_server(node));
     wait_for("the pods' network", || connects(app) && connects(near));
@@ -289,7 +307,7 @@ fn full_table_of_closed_connections_yields_only_the_heaviest_pods() {
         ));
         assert_eq!(kept.lines().count(), load.ports(percent).len(), "{state}");
     }
-    assert!(connects(app) && connects(near) && !has_quota_drops(&cluster));
+    assert!(connects(app) && connects(near) && !has_quota_drops(cluster));
 }
 
 #[test]
@@ -334,7 +352,15 @@ fn full_table_of_assured_and_unanswered_flows_denies_only_their_pod() {
 
 #[test]
 fn only_the_open_connections_of_existing_pods_count() {
-    let cluster = Topology::web_service("");
+    check_samples(&Topology::web_service(""));
+}
+
+#[test]
+fn closed_connections_do_not_count_with_a_long_time_wait() {
+    check_samples(&with_long_time_wait());
+}
+
+fn check_samples(cluster: &Topology<3>) {
     let (app, node) = (&cluster.pods[0], &cluster.nodes[0].namespace);
     let server = node
         .enter(|| TcpListener::bind((NODE, 9009)))

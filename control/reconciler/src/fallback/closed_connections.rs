@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tracing::debug;
-use viaduct_mounts::sysctl;
 use viaduct_netlink::retain_conntrack_entries;
 use viaduct_nftables::KernelSets;
 
@@ -31,6 +30,20 @@ const MIN_SAMPLES: usize = 16;
 /// The intervals between checks, below and above half of the table.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns each of the [`STATES`] with the host's timeout, in seconds.
+fn timeouts() -> impl Iterator<Item = (u8, u32)> {
+    let states = STATES.into_iter();
+    states.filter_map(|(state, name)| Some((state, conntrack_size::tcp_timeout(name)?)))
+}
+
+/// Returns the longest timeout that tells a closed connection from an established one.
+pub(super) fn longest_timeout() -> Duration {
+    let established = conntrack_size::tcp_timeout("established");
+    let shorter = timeouts().filter(|(_, seconds)| Some(*seconds) < established);
+    let longest = shorter.map(|(_, seconds)| seconds).max();
+    Duration::from_secs(longest.unwrap_or(0).into())
+}
 
 /// Watches the table forever. A dump that frees little is followed by a pause that is `pause_factor`
 /// times as long.
@@ -58,11 +71,7 @@ pub(super) async fn run(sets: &KernelSets, pause_factor: u32) {
 
 /// Deletes all but `kept` of each client's closed connections, and returns the number deleted.
 async fn evict(sets: &KernelSets, kept: u32) -> io::Result<u32> {
-    let mut timeouts = HashMap::new();
-    for (state, name) in STATES {
-        let text = sysctl::read(&format!("netfilter/nf_conntrack_tcp_timeout_{name}"))?;
-        timeouts.insert(state, text.trim().parse::<u32>().unwrap_or(0));
-    }
+    let timeouts: HashMap<_, _> = timeouts().collect();
     let mut closed = HashMap::<_, u32>::new();
     let [interval, _] = sampling_intervals(conntrack_size::current().unwrap_or(0));
     let (samples, deleted) = watch::channel(BTreeSet::new());

@@ -15,11 +15,12 @@ use super::egress_entries::EgressInputs;
 use super::inputs::{EntryInputs, PodLink, VxlanIfindexes, with_own_interfaces};
 use super::plan::UnderlayLink;
 use super::sync_entries::interface_names;
-use super::{Fallback, FallbackError};
+use super::{Fallback, FallbackError, closed_connections};
 use crate::host_firewall::FirewallProbes;
 use crate::next_hop::IPV6_MIN_MTU;
 use crate::options::{AgentOptions, FallbackOptions, NetworkOptions};
 use crate::rules_first::{PodGate, RulesetEvent};
+use crate::ruleset::conntrack_quota::ConntrackTable;
 use crate::ruleset::{self, ClusterRules, RulesetInterfaces};
 use crate::sysctls::conntrack_size;
 use crate::sysctls::plan::{SysctlInputs, plan_sysctls};
@@ -230,7 +231,8 @@ impl Fallback {
                 lacks_zones: self.lacks_zones,
                 marks_forwarded: self.firewall.forward_rule.needs_mark(),
                 has_flowtable: self.has_flowtable(),
-                conntrack_size: conntrack_size::current(),
+                conntrack: conntrack_size::current()
+                    .map(|size| ConntrackTable::new(size, closed_connections::longest_timeout())),
             },
         );
         self.owners.fill(&mut table);

@@ -89,6 +89,34 @@ pub(super) const LONGEST: Duration = seconds(432_000);
 /// keep its room in the set.
 const RELEASED: Duration = seconds(1);
 
+/// The default timeout of a closed connection.
+pub(crate) const DEFAULT_TIME_WAIT: Duration = seconds(120);
+
+/// The host's conntrack settings on which the rules depend.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConntrackTable {
+    size: u32,
+    /// The longest timeout of a closed TCP connection.
+    closed_timeout: Duration,
+}
+
+impl ConntrackTable {
+    pub(crate) fn new(size: u32, closed_timeout: Duration) -> Self {
+        Self {
+            size,
+            closed_timeout: closed_timeout.max(DEFAULT_TIME_WAIT),
+        }
+    }
+
+    /// Matches a closing TCP connection by its timeout, because conntrack may ignore a FIN or an
+    /// RST.
+    fn is_closed(self) -> Rule {
+        Rule::new()
+            .is(L4Proto, Value::TCP)
+            .expires_within(self.closed_timeout + seconds(1))
+    }
+}
+
 pub(super) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
@@ -124,18 +152,18 @@ pub(super) fn fill(
     network: &NetworkOptions,
     nodes: &NodeSets,
     pods: &[PortOptions],
-    table_size: u32,
+    conntrack: ConntrackTable,
 ) -> QuotaRules {
-    let [interval, slot_interval] = sampling_intervals(table_size);
+    let [interval, slot_interval] = sampling_intervals(conntrack.size);
     let families: Vec<_> = network.own_addresses().map(Family::of).collect();
-    add_sets(table, &families, table_size / interval);
-    let closed = is_closed().then(&is_sampled(slot_interval));
-    let mut rare = vec![closed.then(&update_sample(CLOSED, seconds(120)))];
+    add_sets(table, &families, conntrack.size / interval);
+    let closed = conntrack.is_closed().then(&is_sampled(slot_interval));
+    let mut rare = vec![closed.then(&update_sample(CLOSED, conntrack.closed_timeout))];
     let clients = Clients::all(table, network, nodes, pods);
     let (mut deny, mut block, mut check) = (Vec::new(), Vec::new(), Vec::new());
     for it in &clients {
         rare.push((is_sampled(slot_interval).then(&it.opened())).jump(it.chain(RECORD_SLOT)));
-        table.add_chain(it.chain(RECORD_SLOT), record_slot(it));
+        table.add_chain(it.chain(RECORD_SLOT), record_slot(it, conntrack));
         deny.push((it.sent()).update_set(named(DENIED, it.family), it.sender(), None, seconds(30)));
         let blocked = (it.sent()).in_set(it.sender().concat(L4Proto), named(BLOCKED, it.family));
         block.push(blocked.goto(CHAIN));
@@ -151,7 +179,7 @@ pub(super) fn fill(
     table.prepend_rule(notrack::RECEIVED, is_full.jump(BLOCK));
     deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).drop(RuleDrop::ConntrackQuota)));
     table.add_chain(CHAIN, Chain::new(deny));
-    table.add_chain(RECORD, record(rare));
+    table.add_chain(RECORD, record(rare, conntrack));
     table.add_chain(BLOCK_CLIENT, block_client(&clients));
     for set in [SAMPLES, OVERFLOW] {
         let rules = follow_timeout(|timeout| update_sample(set, timeout));
@@ -163,7 +191,7 @@ pub(super) fn fill(
 
     let assured = Rule::new().has_flag(CtStatus, Value::ASSURED);
     let sample = assured.then(&is_sampled(interval)).goto(RECORD);
-    let mut admit = crowding::fill(table, &clients, table_size);
+    let mut admit = crowding::fill(table, &clients, conntrack);
     // Only a flow's first packet has an unconfirmed entry.
     let is_first = Rule::new().is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED);
     admit.push(is_first.in_set(flag(), FULL).goto(ADMIT));
@@ -199,7 +227,8 @@ fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
 }
 
 /// Returns the chain for the packets of sampled entries. It starts with `rules`.
-fn record(mut rules: Vec<Rule>) -> Chain {
+fn record(mut rules: Vec<Rule>, conntrack: ConntrackTable) -> Chain {
+    let is_closed = || conntrack.is_closed();
     let release = |set: &str| (is_closed().in_set(CtId, set)).then(&update_sample(set, RELEASED));
     let add = |set: &str| update_sample(set, LONGEST).goto(timeout_chain(set));
     rules.extend([
@@ -236,7 +265,8 @@ fn slot_key(clients: &Clients) -> Expr {
 
 /// Returns the chain that gives a free slot to an entry. Only that entry can release the slot, or a
 /// pod's short connections would hide its long ones.
-fn record_slot(clients: &Clients) -> Chain {
+fn record_slot(clients: &Clients, conntrack: ConntrackTable) -> Chain {
+    let is_closed = || conntrack.is_closed();
     let slots = &*named(SLOTS, clients.family);
     let key = || slot_key(clients);
     let update = |timeout| {
@@ -315,13 +345,6 @@ fn timeout_chain(set: &str) -> String {
 
 pub(super) fn is_sampled(interval: u32) -> Rule {
     Rule::new().is(CtId.masked((interval - 1).to_be_bytes()), [0_u8; 4])
-}
-
-/// Matches a closing TCP connection by its timeout, because conntrack may ignore a FIN or an RST.
-pub(super) fn is_closed() -> Rule {
-    Rule::new()
-        .is(L4Proto, Value::TCP)
-        .expires_within(seconds(121))
 }
 
 /// Returns the only key of [`FULL`] and [`PROBING`].

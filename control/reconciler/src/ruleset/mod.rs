@@ -79,8 +79,8 @@ pub(crate) struct ClusterRules<'a> {
     pub(crate) marks_forwarded: bool,
     /// Whether the host has a flowtable that would bypass the policies.
     pub(crate) has_flowtable: bool,
-    /// The size of the conntrack table, if pods get a quota in it.
-    pub(crate) conntrack_size: Option<u32>,
+    /// The conntrack table, if pods get a quota in it.
+    pub(crate) conntrack: Option<conntrack_quota::ConntrackTable>,
 }
 
 /// Builds the whole nftables table. If `masquerade` is `Some`, pod traffic that leaves the cluster
@@ -153,8 +153,8 @@ pub(crate) fn build_table(
     source_grants::fill(&mut table, options, &overlay, cluster_rules.policies);
     interlock::fill(&mut table, cluster, has_policies, has_services);
     notrack::fill(&mut table, network, has_policies);
-    let quota = (cluster_rules.conntrack_size)
-        .map(|size| conntrack_quota::fill(&mut table, network, nodes, &options.ports, size));
+    let quota = (cluster_rules.conntrack)
+        .map(|it| conntrack_quota::fill(&mut table, network, nodes, &options.ports, it));
     shared_hooks::fill(&mut table, quota, has_policies, has_services);
     let source_nat = SourceNat {
         network,

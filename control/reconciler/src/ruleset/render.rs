@@ -3,6 +3,7 @@
 use viaduct_nftables::Table;
 
 use super::antispoof::PodMacs;
+use super::conntrack_quota::{ConntrackTable, DEFAULT_TIME_WAIT};
 use super::node_sets::NodeSets;
 use super::{ClusterRules, RulesetInterfaces};
 use crate::options::AgentOptions;
@@ -50,7 +51,7 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
             lacks_zones: false,
             marks_forwarded: fallback_options.accept_forward,
             has_flowtable: false,
-            conntrack_size: Some(262_144),
+            conntrack: Some(ConntrackTable::new(262_144, DEFAULT_TIME_WAIT)),
         },
     ))
 }

@@ -48,6 +48,12 @@ pub(crate) fn used() -> Option<u32> {
     count.trim().parse().ok()
 }
 
+/// Returns the timeout of a TCP state in seconds, or `None` if conntrack is not loaded.
+pub(crate) fn tcp_timeout(state: &str) -> Option<u32> {
+    let seconds = sysctl::read(&format!("netfilter/nf_conntrack_tcp_timeout_{state}")).ok()?;
+    seconds.trim().parse().ok()
+}
+
 /// Returns the number of hash buckets, or `None` if conntrack is not loaded.
 pub(crate) fn buckets() -> Option<u32> {
     sysctl::read(BUCKETS_SYSCTL).ok()?.trim().parse().ok()

@@ -17,8 +17,8 @@ use viaduct_nftables::{Chain, Expr, Family, Field, Hook, Rule, Set, Table, Value
 
 use super::clients::Clients;
 use super::{
-    BLOCK_CLIENT, FULL, LONGEST, flag, is_closed, is_sampled, named, sampling_intervals, seconds,
-    slot_key, update_sample,
+    BLOCK_CLIENT, ConntrackTable, FULL, LONGEST, flag, is_sampled, named, sampling_intervals,
+    seconds, slot_key, update_sample,
 };
 
 /// The chain for the packets of sampled, assured entries.
@@ -55,16 +55,17 @@ pub(crate) const CROWDED_PERCENT: u32 = 75;
 /// The seconds to which a sample's timeout is rounded up.
 const TIMEOUTS: [u64; 8] = [10, 15, 30, 60, 120, 300, 3600, LONGEST_ROUNDED];
 const LONGEST_ROUNDED: u64 = 86_400;
-/// The default timeouts of a closed or unanswered connection, and of other unanswered flows.
+/// The default timeouts of an unanswered connection, and of other unanswered flows.
 const TCP_TIMEOUT: Duration = seconds(120);
 const DATAGRAM_TIMEOUT: Duration = seconds(30);
 /// The timeout of a replaced entry's sample. It must end before the port's next use.
 const REPLACED: Duration = Duration::from_millis(20);
 
 /// Adds the chains and sets, and returns the rules for the received packets of new flows.
-pub(super) fn fill(table: &mut Table, clients: &[Clients], table_size: u32) -> Vec<Rule> {
-    let [interval, slot_interval] = sampling_intervals(table_size);
-    let samples = table_size / interval;
+pub(super) fn fill(table: &mut Table, clients: &[Clients], conntrack: ConntrackTable) -> Vec<Rule> {
+    let [interval, slot_interval] = sampling_intervals(conntrack.size);
+    let samples = conntrack.size / interval;
+    let is_closed = || conntrack.is_closed();
     for (name, percent) in [
         (ENTRIES, 94),
         (CLOSED_LEASED, 2),
@@ -96,13 +97,14 @@ pub(super) fn fill(table: &mut Table, clients: &[Clients], table_size: u32) -> V
         table.add_set(&*tuples, Set::new(tuple).dynamic(samples));
         table.add_chain(&*release, release_replaced(family));
         new_flow.push(is_tcp().in_set(tuple, &*tuples).jump(release));
-        assured.push(is_closed().then(&update_tuple(family, TCP_TIMEOUT)));
+        assured.push(is_closed().then(&update_tuple(family, conntrack.closed_timeout)));
     }
     for it in clients {
         let slots = named(RECENT_SLOTS, it.family);
         let gets_slot = || is_sampled(slot_interval).then(&it.opened());
         let occupy = |timeout| Rule::new().update_set(&*slots, slot_key(it), None, timeout);
-        assured.push(is_closed().then(&gets_slot()).then(&occupy(TCP_TIMEOUT)));
+        let closed = is_closed().then(&gets_slot());
+        assured.push(closed.then(&occupy(conntrack.closed_timeout)));
         unanswered.extend([
             is_tcp().then(&gets_slot()).then(&occupy(TCP_TIMEOUT)),
             (gets_slot().not_in_set(slot_key(it), &*slots))
@@ -110,7 +112,7 @@ pub(super) fn fill(table: &mut Table, clients: &[Clients], table_size: u32) -> V
                 .then(&occupy(DATAGRAM_TIMEOUT)),
         ]);
     }
-    add_record_assured(table, assured);
+    add_record_assured(table, assured, conntrack);
     table.add_chain(RECORD_UNANSWERED, record_unanswered(unanswered));
     // A NAT chain sees only a flow's first packet.
     let sent = Chain::nat(Hook::Output, priority::MANGLE, new_flow.clone());
@@ -125,7 +127,7 @@ pub(super) fn fill(table: &mut Table, clients: &[Clients], table_size: u32) -> V
 }
 
 /// Adds the chain [`RECORD_ASSURED`], which starts with `rules`.
-fn add_record_assured(table: &mut Table, mut rules: Vec<Rule>) {
+fn add_record_assured(table: &mut Table, mut rules: Vec<Rule>, conntrack: ConntrackTable) {
     let update_both =
         |timeout| update_sample(ENTRIES, timeout).then(&update_sample(ASSURED, timeout));
     let is_short = Rule::new().expires_within(seconds(LONGEST_ROUNDED + 1));
@@ -133,7 +135,7 @@ fn add_record_assured(table: &mut Table, mut rules: Vec<Rule>) {
         update_both(LONGEST).goto(FOLLOW_TIMEOUT),
         Rule::new().update_set(CROWDED, flag(), None, LONGEST),
         update_sample(ENTRIES, LONGEST).goto(FOLLOW_TIMEOUT),
-        is_closed().goto(NO_ROOM),
+        conntrack.is_closed().goto(NO_ROOM),
         is_leased().return_to_caller(),
         enable_quota(),
     ]);
@@ -149,11 +151,12 @@ fn add_record_assured(table: &mut Table, mut rules: Vec<Rule>) {
     table.add_chain(SHORTEN, Chain::new(shorten));
     table.add_chain(FOLLOW_TIMEOUT, Chain::new([is_short.goto(SHORTEN)]));
 
+    let add_closed = |set| update_sample(set, conntrack.closed_timeout);
     let no_room = [
-        (is_leased().then(&update_sample(CLOSED_LEASED, TCP_TIMEOUT))).return_to_caller(),
+        (is_leased().then(&add_closed(CLOSED_LEASED))).return_to_caller(),
         enable_quota(),
         // A pod can complete and close handshakes that it has held back, without opening a flow.
-        update_sample(CLOSED_OVERFLOW, TCP_TIMEOUT).return_to_caller(),
+        add_closed(CLOSED_OVERFLOW).return_to_caller(),
         Rule::new().goto(BLOCK_CLIENT),
     ];
     table.add_chain(NO_ROOM, Chain::new(no_room));
