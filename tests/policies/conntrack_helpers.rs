@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::common::nat_cluster::SERVICES;
+use crate::common::nat_cluster::{NODE, SERVICES};
 use crate::common::{Namespace, Topology, run_ok, wait_for};
 
 const OUTSIDE: &str = "192.0.2.50";
@@ -37,8 +37,13 @@ fn socket(at: &Namespace, port: u16) -> UdpSocket {
 /// Reads a file by TFTP, whose server replies from a new port (RFC 1350). Returns the server's
 /// socket, which is connected, and the client's.
 fn assert_tftp(client: &Namespace, server: &Namespace, address: &str) -> [UdpSocket; 2] {
+    assert_tftp_to(client, server, (address, PORT))
+}
+
+fn assert_tftp_to(client: &Namespace, server: &Namespace, to: (&str, u16)) -> [UdpSocket; 2] {
+    let (address, _) = to;
     let (client, control, data) = (socket(client, 0), socket(server, PORT), socket(server, 0));
-    (client.send_to(b"\0\x01file\0octet\0", (address, PORT))).expect("a datagram");
+    (client.send_to(b"\0\x01file\0octet\0", to)).expect("a datagram");
     let (_, source) = control.recv_from(&mut [0]).expect("the request");
     for block in 1..5 {
         data.send_to(&[0, 3, 0, block], source).expect("a datagram");
@@ -113,6 +118,31 @@ fn a_policy_that_denies_the_control_connection_ends_its_expected_flows() {
         server.send(&[0]).expect("a datagram");
         client.recv(&mut [0]).expect("an allowed flow");
     }
+}
+
+/// A TFTP transfer does not refresh its control connection, whose entry expires after 30 seconds.
+#[test]
+fn a_policy_ends_the_expected_flows_of_an_expired_dnated_connection() {
+    let cluster = Topology::nat(&format!("{SERVICES}policies = true\n"));
+    cluster.allow_only_port(PORT);
+    let (backend, node) = (&cluster.pods[1].namespace, &cluster.nodes[0].namespace);
+    run_ok(node.command("nft").arg(HELPERS));
+    let [denied, allowed] = [&cluster.outside, &cluster.nodes[1].namespace]
+        .map(|client| assert_tftp_to(client, backend, (NODE[0], 30081)));
+    node.run("conntrack -D -p udp --dport 30081");
+    let policy = format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: one, namespace: shop}}\n\
+         spec: {{podSelector: {{}}, policyTypes: [Ingress, Egress], ingress: [{{ports: [{{protocol: UDP, port: 9}}]}}, \
+         {{from: [{{ipBlock: {{cidr: 192.0.2.2/32}}}}], ports: [{{protocol: UDP, port: {PORT}}}]}}]}}\n"
+    );
+    cluster.bed.manifest("policy.yaml", &policy);
+    let delivers = |[server, client]: &[UdpSocket; 2]| {
+        let sent = server.send(&[0]);
+        sent.and_then(|_| client.recv(&mut [0])).is_ok()
+    };
+    (denied[1].set_read_timeout(Some(DENIAL_TIMEOUT))).expect("a timeout");
+    wait_for("the end of the flow", || !delivers(&denied));
+    assert!(delivers(&allowed));
 }
 
 #[test]

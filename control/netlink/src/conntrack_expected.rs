@@ -1,6 +1,7 @@
 //! Deletes the conntrack entries that a helper has expected, by their control connection.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, Status, Tuple};
@@ -8,28 +9,40 @@ use rtnetlink::packet_core::{NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, Nla, NlasIter
 use viaduct_ir::Protocol;
 
 use crate::conntrack::{
-    ConntrackFlow, Replies, ends, exchange, family_of, flow, is_missing_entry, status_filter,
-    tuples,
+    Replies, ends, exchange, family_of, flow, is_missing_entry, status_filter, tuples,
 };
 
 const CTA_TUPLE_MASTER: u16 = 14;
+
+/// The connection for which a helper has expected a flow.
+#[derive(Clone, Copy, Debug)]
+pub struct ControlConnection {
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The original source.
+    pub client: SocketAddr,
+    /// The destination before DNAT.
+    pub to: SocketAddr,
+    /// The destination IP after DNAT.
+    pub server: IpAddr,
+    /// The destination port after DNAT. The kernel stops reporting it once the entry has expired.
+    pub server_port: Option<u16>,
+}
 
 /// Deletes each expected flow for whose control connection `is_stale` returns true.
 ///
 /// # Errors
 ///
 /// If netlink I/O fails or times out, or the kernel rejects a request.
-pub async fn delete_expected_flows(
-    is_stale: impl Fn(Protocol, ConntrackFlow) -> bool,
-) -> io::Result<()> {
+pub async fn delete_expected_flows(is_stale: impl Fn(ControlConnection) -> bool) -> io::Result<()> {
     let request = ConntrackMessage::Get(status_filter([Status::Expected; 2]));
     let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
     while let Some(part) = dump.next().await? {
         part.error.map_or(Ok(()), Err)?;
         for entry in &part.messages {
-            if let Some((protocol, control)) = control_connection(entry).await
+            if let Some(control) = control_connection(entry).await
                 && let Some((original, _)) = tuples(entry)
-                && is_stale(protocol, control)
+                && is_stale(control)
             {
                 let key = vec![ConntrackAttribute::CtaTupleOrig(original.clone())];
                 let request = ConntrackMessage::Delete(key);
@@ -41,8 +54,8 @@ pub async fn delete_expected_flows(
     Ok(())
 }
 
-/// Returns an entry's control connection, unless that was DNATed and has expired.
-async fn control_connection(entry: &ConntrackMessage) -> Option<(Protocol, ConntrackFlow)> {
+/// Returns an entry's control connection, unless that has expired and its server is unknown.
+async fn control_connection(entry: &ConntrackMessage) -> Option<ControlConnection> {
     let master = master_tuple(entry)?;
     let (protocol, control) = [Protocol::Tcp, Protocol::Udp]
         .into_iter()
@@ -51,14 +64,29 @@ async fn control_connection(entry: &ConntrackMessage) -> Option<(Protocol, Connt
     let found = exchange(family_of(control.client), request, NLM_F_ACK)
         .await
         .ok()?;
-    let answers = if let Some((_, reply)) = found.messages.iter().find_map(tuples) {
-        ends(reply)?.0
+    let (server, server_port) = if let Some((_, reply)) = found.messages.iter().find_map(tuples) {
+        let (source, _) = ends(reply)?;
+        (source.ip(), Some(source.port()))
     } else {
+        // An expected flow has its control connection's DNAT, and either end may open it.
         let (original, reply) = tuples(entry)?;
-        let hosts = [ends(original)?.0.ip(), ends(reply)?.0.ip()];
-        hosts.contains(&control.to.ip()).then_some(control.to)?
+        let server = match [ends(original)?.0.ip(), ends(reply)?.0.ip()] {
+            hosts if hosts.contains(&control.to.ip()) => control.to.ip(),
+            [client, server] | [server, client] if client == control.client.ip() => server,
+            _ => return None,
+        };
+        (
+            server,
+            (server == control.to.ip()).then_some(control.to.port()),
+        )
     };
-    Some((protocol, ConntrackFlow { answers, ..control }))
+    Some(ControlConnection {
+        protocol,
+        client: control.client,
+        to: control.to,
+        server,
+        server_port,
+    })
 }
 
 /// Returns the original tuple of an entry's control connection.

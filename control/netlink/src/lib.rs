@@ -41,7 +41,7 @@ pub use conntrack::{
     ConntrackFlow, connected_addresses, delete_conntrack_entries, delete_flowtable_entries,
     delete_unanswered_connections, heaviest_conntrack_client, translated_tuples,
 };
-pub use conntrack_expected::delete_expected_flows;
+pub use conntrack_expected::{ControlConnection, delete_expected_flows};
 pub use conntrack_insert::{TcpPhase, delete_tcp_connection, insert_nat_connection};
 pub use conntrack_lookup::OriginalDestinations;
 pub use conntrack_marks::{delete_marked_connections, failed_conntrack_insertions};

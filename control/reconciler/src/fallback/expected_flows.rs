@@ -1,6 +1,7 @@
 //! Ends the flows that a conntrack helper has expected, once a policy denies their control
 //! connection. nftables cannot see that connection, so it allows such a flow while it has its entry.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,14 +9,22 @@ use std::time::{Duration, Instant};
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
 use tracing::warn;
-use viaduct_ir::{DirectionRules, DomainSet, PolicyPeers, Protocol};
-use viaduct_netlink::{ConntrackFlow, delete_expected_flows};
+use viaduct_ir::{DirectionRules, DomainSet, Frontend, PolicyPeers, Services};
+use viaduct_netlink::{ControlConnection, delete_expected_flows};
 use viaduct_nftables::LiveSets;
 use viaduct_policy::ruleset::PolicyRuleset;
+use viaduct_services::ruleset::ServiceRuleset;
 
 use super::quota_samples::PAUSE_FACTOR;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The installed policies and Services.
+#[derive(Debug, Default)]
+struct Installed {
+    ruleset: Arc<PolicyRuleset>,
+    services: Services,
+}
 
 /// The handle of the task that deletes the entries.
 #[derive(Debug)]
@@ -23,7 +32,7 @@ pub(super) struct ExpectedFlows {
     /// The addresses that the pods have resolved.
     learned: LiveSets,
     generation: Option<u32>,
-    rulesets: Option<watch::Sender<Arc<PolicyRuleset>>>,
+    rulesets: Option<watch::Sender<Installed>>,
 }
 
 impl ExpectedFlows {
@@ -36,25 +45,29 @@ impl ExpectedFlows {
     }
 
     /// Starts a search if the installed `ruleset` may be stricter than the last one.
-    pub(super) fn revalidate(&mut self, ruleset: &Arc<PolicyRuleset>) {
+    pub(super) fn revalidate(
+        &mut self,
+        ruleset: &Arc<PolicyRuleset>,
+        services: Option<&ServiceRuleset>,
+    ) {
         let is_known = self.generation.replace(ruleset.generation) == Some(ruleset.generation);
         let sender = self.rulesets.get_or_insert_with(|| {
-            let (sender, receiver) = watch::channel(Arc::default());
+            let (sender, receiver) = watch::channel(Installed::default());
             tokio::spawn(run(receiver, self.learned.clone()));
             sender
         });
         sender.send_if_modified(|current| {
-            current.clone_from(ruleset);
+            current.ruleset.clone_from(ruleset);
+            current.services = services.map(|it| it.services.clone()).unwrap_or_default();
             !is_known && !ruleset.policies.isolated.is_empty()
         });
     }
 }
 
-async fn run(mut changes: watch::Receiver<Arc<PolicyRuleset>>, learned: LiveSets) {
+async fn run(mut changes: watch::Receiver<Installed>, learned: LiveSets) {
     while changes.changed().await.is_ok() {
         let began = Instant::now();
-        let is_stale =
-            |protocol, control| is_denied(&changes.borrow(), &learned, protocol, control);
+        let is_stale = |control| is_denied(&changes.borrow(), &learned, control);
         if let Err(error) = delete_expected_flows(is_stale).await {
             warn!(%error, "cannot end the RELATED flows of the connections that policies deny");
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -65,15 +78,10 @@ async fn run(mut changes: watch::Receiver<Arc<PolicyRuleset>>, learned: LiveSets
     }
 }
 
-/// Returns whether the policies deny an open connection.
-fn is_denied(
-    ruleset: &PolicyRuleset,
-    learned: &LiveSets,
-    protocol: Protocol,
-    flow: ConntrackFlow,
-) -> bool {
-    let policies = &ruleset.policies;
-    let (client, server, port) = (flow.client.ip(), flow.answers.ip(), flow.answers.port());
+/// Returns whether the policies deny a control connection, on every port that it may have had.
+fn is_denied(installed: &Installed, learned: &LiveSets, control: ControlConnection) -> bool {
+    let (ruleset, policies) = (&installed.ruleset, &installed.ruleset.policies);
+    let (client, server) = (control.client.ip(), control.server);
     let is_resolved = |names: &DomainSet| {
         let element = ruleset.domain_element(names, client, server);
         element.is_some_and(|(set, element)| learned.contains(&set, &element))
@@ -81,12 +89,41 @@ fn is_denied(
     let egress = (policies.isolated.get(&client)).and_then(|it| it.egress.as_deref());
     let egress = egress.map(|it| with_resolved_domains(it, is_resolved));
     let ingress = (policies.isolated.get(&server)).and_then(|it| it.ingress.as_deref());
-    let denies = [(egress.as_ref(), server), (ingress, client)]
-        .into_iter()
-        .any(|(rules, peer)| {
-            rules.is_some_and(|it| !it.accepts(&policies.sets, peer, protocol, port))
-        });
-    denies && client != server && !is_own_address(client)
+    let sides = [(egress.as_ref(), server), (ingress, client)];
+    let mut ports = server_ports(&installed.services, control);
+    if ports.is_empty() {
+        ports = distinct_ports(sides.iter().filter_map(|(rules, _)| *rules));
+    }
+    let denies = |port| {
+        sides.iter().any(|(rules, peer)| {
+            rules.is_some_and(|it| !it.accepts(&policies.sets, *peer, control.protocol, port))
+        })
+    };
+    ports.into_iter().all(denies) && client != server && !is_own_address(client)
+}
+
+/// Returns the server's port according to conntrack, or else to the Service. Returns none if neither
+/// knows it.
+fn server_ports(services: &Services, control: ControlConnection) -> BTreeSet<u16> {
+    if let Some(port) = control.server_port {
+        return [port].into();
+    }
+    let service = services.get(&Frontend {
+        address: control.to.ip(),
+        protocol: control.protocol,
+        port: control.to.port(),
+    });
+    let backends = service.into_iter().flat_map(|it| it.all_backends());
+    let own = backends.filter(|it| it.ip() == control.server);
+    own.map(|it| it.port()).collect()
+}
+
+/// Returns one port of each range that all of `rules` treat alike.
+fn distinct_ports<'a>(rules: impl Iterator<Item = &'a DirectionRules>) -> BTreeSet<u16> {
+    let matches = rules.flat_map(|it| it.admin.iter().chain(&it.regular));
+    let ranges = matches.flat_map(|(_, it)| it.ports.iter().flatten());
+    let starts = ranges.flat_map(|it| [it.first, it.last.saturating_add(1)]);
+    starts.chain([1]).collect()
 }
 
 /// Returns `rules` for one server. Its resolved domain peers match, and the others never do.
@@ -120,7 +157,7 @@ fn is_own_address(address: IpAddr) -> bool {
 mod tests {
     use std::net::SocketAddr;
 
-    use viaduct_ir::{Isolation, Policies, PolicyAction, PolicyPortRange, RuleMatch};
+    use viaduct_ir::{Isolation, Policies, PolicyAction, PolicyPortRange, Protocol, RuleMatch};
     use viaduct_policy::ruleset::PolicyRules;
 
     use super::*;
@@ -155,22 +192,26 @@ mod tests {
         let (set, element) = ruleset.domain_element(&names, pod, resolved).unwrap();
         sets.insert(&set, element);
         learned.set_desired(sets, 1);
-        for (server, port, wanted) in [
-            (resolved, 69, false),
-            (resolved, 70, true),
-            (other, 69, true),
+        let installed = Installed {
+            ruleset: Arc::new(ruleset),
+            ..Installed::default()
+        };
+        for (server, server_port, wanted) in [
+            (resolved, Some(69), false),
+            (resolved, Some(70), true),
+            (other, Some(69), true),
+            (resolved, None, false),
+            (other, None, true),
         ] {
-            let to = SocketAddr::new(server, port);
-            let flow = ConntrackFlow {
+            let control = ControlConnection {
+                protocol: Protocol::Udp,
                 client: SocketAddr::new(pod, 40_000),
-                to,
-                answers: to,
+                to: SocketAddr::from(([10, 96, 0, 1], 70)),
+                server,
+                server_port,
             };
-            assert_eq!(
-                is_denied(&ruleset, &learned, Protocol::Udp, flow),
-                wanted,
-                "{to}"
-            );
+            let denies = is_denied(&installed, &learned, control);
+            assert_eq!(denies, wanted, "{control:?}");
         }
     }
 }

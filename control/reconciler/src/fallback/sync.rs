@@ -173,7 +173,8 @@ impl Fallback {
     fn flush_conntrack(&mut self) {
         self.stale_conntrack.flush();
         if let Some(ruleset) = &self.policies {
-            self.expected_flows.revalidate(ruleset);
+            self.expected_flows
+                .revalidate(ruleset, self.services.as_deref());
         }
         if let (Some(ruleset), Some(flowtables)) = (&self.policies, &self.flowtables) {
             flowtables.policies.send_if_modified(|it| {
