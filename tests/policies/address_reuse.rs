@@ -145,6 +145,27 @@ fn a_new_pod_inherits_nothing_with_its_address() {
     }
 }
 
+#[test]
+fn a_pod_that_is_replaced_without_the_agent_and_its_table_inherits_nothing() {
+    let mut cluster = cluster();
+    let ([app, near, _], node) = (&cluster.pods, &cluster.nodes[0]);
+    let (agent, host) = (&mut cluster.agents[0], &node.namespace);
+    let server = socket(&cluster.outside, 8080);
+    let [ended, kept] =
+        [app, near].map(|pod| Subscription::open(&pod.namespace, ("192.0.2.50", 8080), &server));
+    wait_for("replies", || ended.delivers(1) && kept.delivers(1));
+    agent.kill();
+    host.run("nft flush ruleset");
+    host.run(&format!("ip link delete {}", app.interface));
+    app.plug(node);
+    agent.start();
+    let route = format!("ip route show {}", app.v4());
+    wait_for("the route", || !host.run(&route).is_empty());
+    host.await_ping(&app.v4());
+    wait_for("another pod's reply", || kept.delivers(2));
+    assert!(!ended.delivers(2));
+}
+
 /// The server's packets keep the ended flow's entry alive, while no policy denies them.
 #[test]
 fn a_new_pod_is_not_the_client_of_an_ended_flow() {

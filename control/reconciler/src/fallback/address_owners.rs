@@ -4,7 +4,8 @@
 //! A pod has ended when its interface is gone, or when another interface gets its IP. A pod that is
 //! only detached keeps its state. The nftables table records each IP's ifindex, so the next agent
 //! notices the pods that ended while none was running. If that table was flushed, the checkpoint
-//! still has the ifindex of each pod that CNI or a command added.
+//! still has the ifindex of each pod that CNI or a command added. Any other pod has ended if its
+//! interface lacks the gateway address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -15,13 +16,13 @@ use std::time::{Duration, Instant};
 use nix::net::if_::if_indextoname;
 use tokio::task::JoinHandle;
 use tracing::warn;
-use viaduct_netlink::{LinkInfo, retain_conntrack_entries};
+use viaduct_netlink::{Kernel, KernelEntry, LinkInfo, retain_conntrack_entries};
 use viaduct_nftables::Field::{Mark, Saddr};
-use viaduct_nftables::{Family, KernelSets, Key, NftError, Set, Table};
+use viaduct_nftables::{Family, KernelSets, Key, NftError, Set, Table, query};
 use viaduct_services::ruleset::{ServiceRuleset, client_hash, client_map_name};
 
-use super::Fallback;
 use super::quota_samples::{self, PAUSE_FACTOR, leading_address};
+use super::{Fallback, GATEWAY_V4};
 use crate::binding::InterfaceBinding;
 use crate::data_plane::TrackedFlows;
 use crate::options::PortOptions;
@@ -43,6 +44,19 @@ fn exists(ifindex: u32) -> bool {
     if_indextoname(ifindex).is_ok_and(|name| !name.is_empty())
 }
 
+/// Returns the interfaces that have the pods' gateway address, or `None` if no agent has set up this
+/// host.
+async fn interfaces_with_gateway(kernel: &Kernel) -> Option<BTreeSet<u32>> {
+    let entries = kernel.entries(&BTreeSet::new()).await.ok()?;
+    let interfaces = entries.keys().filter_map(|entry| match entry {
+        KernelEntry::Address { interface, address } if address.addr() == GATEWAY_V4 => {
+            Some(*interface)
+        }
+        _ => None,
+    });
+    (entries.values().any(|is_ours| *is_ours)).then(|| interfaces.collect())
+}
+
 /// The interface that has, or last had, each pod IP of the default network.
 #[derive(Debug, Default)]
 pub(super) struct AddressOwners {
@@ -54,20 +68,27 @@ pub(super) struct AddressOwners {
     inherited: BTreeSet<IpAddr>,
     /// Whether the previous agent's pods have been recorded.
     has_restored_pods: bool,
+    /// The interfaces that the previous agent has set up, if its record was flushed.
+    survivors: Option<BTreeSet<u32>>,
 }
 
 impl AddressOwners {
     /// Reads the previous agent's record. Call this before the table is written.
-    pub(super) async fn load(&mut self, sets: &KernelSets) {
+    pub(super) async fn load(&mut self, kernel: &Kernel, sets: &KernelSets) {
         for family in Family::ALL {
             // The writer reports a kernel without nftables.
-            let keys = sets.keys(set_name(family)).await.unwrap_or_default();
+            let Ok(keys) = sets.keys(set_name(family)).await else {
+                return;
+            };
             self.ifindexes.extend(keys.iter().filter_map(|key| {
                 Some((
                     leading_address(key, family)?,
                     u32::from_ne_bytes(*key.last_chunk()?),
                 ))
             }));
+        }
+        if matches!(query::table_comment().await, Ok(None)) {
+            self.survivors = interfaces_with_gateway(kernel).await;
         }
     }
 
@@ -127,12 +148,16 @@ impl AddressOwners {
         let existing: BTreeSet<_> = links.iter().map(|it| it.index).collect();
         if !std::mem::replace(&mut self.has_restored_pods, true) {
             for pod in pods.iter().filter(|it| it.network == 0) {
-                if let InterfaceBinding::Interface(Some(known)) = &pod.binding
-                    && !by_name.contains_key(&*pod.interface)
-                {
-                    for &address in &pod.addresses {
-                        self.ifindexes.entry(address).or_insert(known.index);
-                    }
+                let current = by_name.get(&*pod.interface);
+                let has_ended = (self.survivors.as_ref())
+                    .is_some_and(|all| current.is_none_or(|it| !all.contains(it)));
+                let previous = match &pod.binding {
+                    InterfaceBinding::Interface(Some(known)) if current.is_none() => known.index,
+                    InterfaceBinding::Name if has_ended => ENDED,
+                    _ => continue,
+                };
+                for &address in &pod.addresses {
+                    self.ifindexes.entry(address).or_insert(previous);
                 }
             }
         }

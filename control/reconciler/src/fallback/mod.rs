@@ -356,7 +356,7 @@ impl Fallback {
             }
         }
         let sets = self.firewall.table.kernel_sets();
-        self.owners.load(&sets).await;
+        self.owners.load(kernel, &sets).await;
         self.quota = Some(quota_samples::spawn(sets));
         if self.policies.is_some() {
             self.flowtables = Some(Flowtables::start().await);
