@@ -36,10 +36,34 @@ impl KernelSets {
     ///
     /// If the kernel cannot be queried.
     pub async fn keys(&self, set: &str) -> Result<BTreeSet<Vec<u8>>, NftError> {
-        Ok(self.expiries(set).await?.into_keys().collect())
+        // A busy set has new elements in every dump, so two have to do.
+        let found = self.search(set, &|_| true, 2).await?;
+        Ok(found.into_keys().collect())
     }
 
-    /// Returns the keys of a set, each with the time at which it expires.
+    /// Returns the `wanted` keys of a set, each with its expiry.
+    ///
+    /// The kernel resumes a dump by position, so a garbage collection or a resize makes it skip
+    /// elements, without an error. A dump that finds nothing new confirms the earlier ones.
+    async fn search(
+        &self,
+        set: &str,
+        wanted: &impl Fn(&[u8]) -> bool,
+        max_dumps: usize,
+    ) -> Result<BTreeMap<Vec<u8>, Option<Instant>>, NftError> {
+        let mut all = BTreeMap::new();
+        for dump in 0..max_dumps {
+            let (found, known) = (self.expiries(set).await?, all.len());
+            let is_empty = found.is_empty();
+            all.extend(found.into_iter().filter(|(key, _)| wanted(key)));
+            if is_empty || (dump > 0 && all.len() == known) {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the keys in one dump of a set, each with the time at which it expires.
     async fn expiries(&self, set: &str) -> Result<BTreeMap<Vec<u8>, Option<Instant>>, NftError> {
         let set = set.to_owned();
         let found = blocking(self.0.clone()?, move |socket| {
@@ -113,17 +137,7 @@ impl KernelSets {
         is_stale: &impl Fn(&[u8]) -> bool,
         margin: Duration,
     ) -> Result<(), NftError> {
-        // The kernel resumes a dump by position, so a garbage collection or a resize makes it skip
-        // elements, without an error. A dump that finds nothing new confirms the earlier ones.
-        let mut stale = BTreeMap::new();
-        for dump in 0..MAX_DUMPS {
-            let (found, known) = (self.expiries(set).await?, stale.len());
-            let is_empty = found.is_empty();
-            stale.extend(found.into_iter().filter(|(key, _)| is_stale(key)));
-            if is_empty || (dump > 0 && stale.len() == known) {
-                break;
-            }
-        }
+        let mut stale = self.search(set, is_stale, MAX_DUMPS).await?;
         let soon = Instant::now() + margin;
         stale.retain(|_, expiry| expiry.is_none_or(|it| it > soon));
         self.delete_keys(set, stale.into_keys().collect()).await
