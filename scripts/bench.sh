@@ -29,7 +29,7 @@ measure() { # MODULE
 
 # Compares the datapath with that of a release, on this kernel or on an emulated Debian one.
 bench_released() { # [DEBIAN_RELEASE] OPTION...
-    local guest=() commit=${VIADUCT_BASELINE:-6af81c4}
+    local guest=() commit=${VIADUCT_BASELINE:-301a4f9d}
     if [[ ${1:--} != -* ]]; then
         install "${emulators[amd64]}" "${vm_packages[@]}"
         guest=(tests/vm/run.sh amd64 "$1" "" env "VIADUCT_BINARIES=${VIADUCT_BINARIES:-}")

@@ -91,7 +91,6 @@ publish() { # REGISTRY ARCHITECTURE=BINARIES...
 # Builds a release into target/released-COMMIT/target.
 build_released() { # COMMIT CARGO_ARGUMENT...
     local source=target/released-$1
-    [ "$1" != 6af81c4 ] || need_build cmake
     if [ ! -d "$source" ]; then
         mkdir -p "$source.new"
         git archive "$1" | tar --extract --directory "$source.new"

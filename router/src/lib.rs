@@ -42,7 +42,6 @@ mod observer;
 mod pins;
 mod rate_limit;
 mod router;
-mod sock_diag;
 mod socket_lb;
 mod sys;
 mod tap;

@@ -240,25 +240,19 @@ fn a_full_runtime_directory_does_not_prevent_a_start() {
     wait_for("the control socket", || Path::new(&socket).exists());
 }
 
-/// Starts a process as the user `uid` that holds the agent's locks: its lock file, and the abstract
-/// socket names that release 6af81c4 binds.
+/// Starts a process as the user `uid` that holds those of the agent's locks that it can take.
 fn hold_locks(namespace: &Namespace, uid: &str, agent: &TestAgent) -> Process {
-    let script = "import fcntl, os, signal, socket, sys\n\
-        uid, lock, node = sys.argv[1:]\n\
+    let script = "import contextlib, fcntl, os, signal, socket, sys\n\
+        uid, lock = sys.argv[1:]\n\
         os.setuid(int(uid))\n\
-        held = [open(lock)]\n\
-        fcntl.flock(held[0], fcntl.LOCK_EX)\n\
-        for name in ['viaduct/router', 'viaduct/node/' + node]: \
-        held.append(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)); held[-1].bind('\\0' + name)\n\
+        with contextlib.suppress(PermissionError): fcntl.flock(os.open(lock, os.O_RDONLY), fcntl.LOCK_EX)\n\
+        held = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n\
+        held.bind('\\0viaduct/router')\n\
         print('held', flush=True)\n\
         signal.pause()";
-    let lock = file(agent, "lock");
-    fs::write(&lock, "").expect("a lock file");
-    for (path, mode) in [(&lock, 0o644), (&agent.directory, 0o755)] {
-        fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("its mode");
-    }
+    fs::set_permissions(&agent.directory, fs::Permissions::from_mode(0o755)).expect("its mode");
     let mut command = namespace.command(PYTHON);
-    command.args(["-c", script, uid]).arg(lock).arg(&agent.name);
+    command.args(["-c", script, uid]).arg(file(agent, "lock"));
     let mut process = Process::start(command);
     assert_eq!(process.line(), "held");
     process

@@ -58,8 +58,10 @@ pub(super) fn node(release: &Release) {
     });
     assert_cleanup_restores(&mut agent, &originals);
 
-    let (.., records) = round_trip(release, "node-g", "node-g/datagrams.txt");
-    assert_eq!(assert_records_reproduced(release, &records).len(), 2);
+    if release.has("node-g/datagrams.txt") {
+        let (.., records) = round_trip(release, "node-g", "node-g/datagrams.txt");
+        assert_eq!(assert_records_reproduced(release, &records).len(), 2);
+    }
 }
 
 /// The agent reuses a pinned map by its name, so a name must keep its layout.
@@ -69,9 +71,9 @@ pub(super) fn pinned_maps(release: &Release) {
     let recorded = release.json("pinned-maps.json");
     let check = |is_dsr: bool| {
         let maps = recorded.as_object().expect("maps").iter();
-        // `datapath::flow_table` and `services::fast_node_ports` test the migration of these maps.
-        let migrated = ["-translated_", "-nodeport_conns-", "-nodeport_replies-"];
-        let maps = maps.filter(|(name, _)| !migrated.iter().any(|it| name.contains(it)));
+        // `services::service_sockets` tests the removal of these maps.
+        let removed = ["sockets-map-answers-1", "sockets-map-chosen-1"];
+        let maps = maps.filter(|(name, _)| !removed.contains(&name.as_str()));
         for (name, layout) in maps.filter(|(name, _)| name.starts_with("dsr-") == is_dsr) {
             let pin = pins.join(name);
             wait_for(name, || pin.exists());

@@ -6,12 +6,10 @@ use std::process::Command;
 use viaduct_api::encryption::SessionState;
 
 use super::rig::{
-    self, await_drops, await_pings, fast_path, gossiping_pair, has_kernel_wireguard, pings,
-    restart_with, static_pair, status, table,
+    await_drops, await_pings, fast_path, gossiping_pair, has_kernel_wireguard, pings, restart_with,
+    static_pair, status, table,
 };
-use crate::common::{
-    AgentSetup, CLUSTER, Container, LONG_HEARTBEAT, Runtime, Stream, run_ok, wait_for,
-};
+use crate::common::{AgentSetup, Container, LONG_HEARTBEAT, Runtime, Stream, run_ok, wait_for};
 
 fn await_progress(streams: &[Stream]) {
     for stream in streams {
@@ -48,46 +46,6 @@ fn a_running_cluster_turns_encryption_on_and_off() {
     }
     let links = pair.nodes[0].namespace.run("ip -o link");
     assert!(!links.contains("viaduct-e0") && !links.contains("viaduct-wg"));
-}
-
-#[test]
-#[ignore = "needs the binary of release 6af81c4: ./dev test mixed 6af81c4"]
-fn a_node_of_the_release_without_encryption_joins_and_is_upgraded() {
-    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
-    let (mut pair, wire) = rig::pair(|bed, node, pod| {
-        let is_old = node.n == 2;
-        let mut more = bed.gossip(3 - node.n, CLUSTER);
-        if !is_old {
-            more += &table(bed, "mode = 'optional'");
-        }
-        let setup = AgentSetup {
-            more: &more,
-            program: is_old.then_some(&released),
-            ..fast_path()
-        };
-        bed.agent_with(node, &[pod], &[], &setup)
-    });
-    // Pings pass, so the old agent has accepted the record that has the key.
-    let required = table(&pair.bed, "");
-    restart_with(&mut pair.agents[0], &required);
-    pair.agents[0].await_routes(&[2]);
-    let [near, far] = &pair.pods;
-    assert!(!rig::pings(&far.namespace, &near.v4()));
-    rig::await_drops(&pair.agents[0], "not-encrypted", 1);
-
-    let optional = table(&pair.bed, "mode = 'optional'");
-    restart_with(&mut pair.agents[0], &optional);
-    await_pings(&pair);
-    let streams = pair.streams();
-    assert!(status(&pair.agents[0]).packets["plaintext"] > 0);
-
-    pair.agents[1].program = None;
-    restart_with(&mut pair.agents[1], &optional);
-    wait_for("the same connections to be encrypted", || {
-        wire.take_plaintext();
-        await_progress(&streams);
-        wire.take_plaintext().is_empty()
-    });
 }
 
 #[test]

@@ -220,8 +220,8 @@ fn connections_outlive_the_agent_and_the_feature() {
     client.must("close client");
 }
 
-/// Stops the agent with a young connection, and starts each of `programs` in turn without a flow
-/// table. `None` is this build.
+/// Stops the agent with a young connection, and starts each of `programs` in turn. `None` is this
+/// build.
 fn young_connections_survive(programs: &[Option<&str>]) {
     let mut cluster = cluster();
     let mut client = Client::new(&cluster.outside, NODE[0]);
@@ -237,7 +237,6 @@ fn young_connections_survive(programs: &[Option<&str>]) {
             }
             is_left
         });
-        let _ = std::fs::remove_file(pin(&cluster, "flow_table-3"));
         cluster.agents[0].program = program.map(Into::into);
         cluster.agents[0].start();
         client.must("echo 100000");
@@ -246,7 +245,7 @@ fn young_connections_survive(programs: &[Option<&str>]) {
 }
 
 #[test]
-fn young_connections_are_exported_and_imported() {
+fn young_connections_survive_a_restart() {
     young_connections_survive(&[None]);
 }
 

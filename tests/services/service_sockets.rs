@@ -4,9 +4,7 @@ mod parity;
 mod rig;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
-use std::os::fd::AsFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,8 +14,8 @@ use viaduct_router::{SocketLb, SocketLbOptions, remove_attachments};
 
 use self::rig::{
     MAPPED, SERVICE, await_detached, backend, backend_number, connect, connections, cookie,
-    in_netns, inherit_backend, is_load_balanced, node, node_with, open, options, pod, probe_tcp,
-    probe_udp, services, services_with, start_prober, udp_socket_for, with_draining, with_fallback,
+    in_netns, is_load_balanced, node, node_with, options, pod, probe_tcp, services, services_with,
+    start_prober, udp_socket_for,
 };
 use crate::common::{self, Testbed};
 
@@ -65,7 +63,7 @@ fn backend_changes_keep_connections_and_leave_no_gap() {
     let mut first = in_netns(&pod, || connect(SERVICE[0]).expect("a connection"));
     assert_eq!(backend_number(&mut first), 1);
     let changes = sockets.set(&services(&[2]));
-    assert_eq!((changes.written, changes.stale), (4, true));
+    assert_eq!(changes.written, 4);
     assert_eq!(in_netns(&pod, || probe_tcp(SERVICE[0])), 2);
     assert_eq!(backend_number(&mut first), 1);
     assert_eq!(sockets.set(&services(&[2])).written, 0);
@@ -186,29 +184,25 @@ fn with_affinity_a_client_stays_with_its_backend() {
     });
 }
 
+/// Imitates the pins of release 0.3.0's programs for UDP.
 #[test]
-fn a_translated_udp_socket_keeps_its_backend_while_that_serves() {
+fn a_previous_agents_unused_links_and_maps_are_removed() {
     let mut bed = Testbed::new();
     let pod = pod(&mut bed, "pod");
-    let at: SocketAddr = SERVICE[0].parse().expect("an address");
     drop(node(&bed, "a", &[&pod], &services(&[1])));
-    let socket = in_netns(&pod, || udp_socket_for(SERVICE[0]));
-    inherit_backend(&bed, &socket, SERVICE[0], 1);
-    // The next agent inherits the socket's backend, as it does in an upgrade.
-    let mut sockets = node(&bed, "a", &[&pod], &services(&[1, 2, 3]));
-    assert!((0..40).all(|_| probe_udp(&socket, SERVICE[0]) == (1, at)));
-    sockets.set(&with_draining(1));
-    assert_eq!(probe_udp(&socket, SERVICE[0]), (1, at));
-    // Afterwards the socket is left to NAT for good, and the pod has no route for that.
-    for backends in [[2], [1]] {
-        sockets.set(&services(&backends));
-        let error = socket.send_to(&[0], at).expect_err("no route");
-        assert_eq!(error.kind(), ErrorKind::NetworkUnreachable);
+    let pin = |name: &str| options(&bed, "a").pins.join(format!("sockets-{name}"));
+    let unused = [
+        ("link-connect4", "link-sendmsg4"),
+        ("map-clients-1", "map-answers-1"),
+    ];
+    for (used, unused) in unused {
+        std::fs::hard_link(pin(used), pin(unused)).expect("a pin");
     }
-    // No socket stays with a fallback server, or gets one.
-    sockets.set(&with_fallback(1));
-    inherit_backend(&bed, &socket, SERVICE[0], 1);
-    assert!(socket.send_to(&[0], at).is_err() && socket.connect(at).is_err());
+    let _sockets = node(&bed, "a", &[&pod], &services(&[1]));
+    for (used, unused) in unused {
+        assert!(pin(used).exists() && !pin(unused).exists(), "{unused}");
+    }
+    assert!(is_load_balanced(&pod));
 }
 
 #[test]
@@ -299,43 +293,6 @@ fn services_beyond_map_capacity_fall_back_to_nftables() {
     sockets.repair();
     assert_eq!(sockets.problems(), Vec::<String>::new());
     assert_eq!(in_netns(&pod, || SERVICE.map(probe_tcp)), [1, 1]);
-}
-
-#[test]
-fn sockets_that_are_connected_to_a_lost_backend_are_closed() {
-    let mut bed = Testbed::new();
-    let pod = pod(&mut bed, "pod");
-    let mut sockets = node(&bed, "a", &[&pod], &with_fallback(1));
-    let connected = |to: &str| {
-        let socket = in_netns(&pod, || udp_socket_for(to));
-        socket.connect(to).expect("UDP connects");
-        socket
-    };
-    let translated = |service: &str, n| {
-        let socket = in_netns(&pod, || udp_socket_for(service));
-        let backend = inherit_backend(&bed, &socket, service, n);
-        socket.connect(backend).expect("UDP connects");
-        socket
-    };
-    let lost = [SERVICE[0], SERVICE[1], MAPPED].map(|service| translated(service, 1));
-    let direct = connected(&backend(1, false).to_string());
-    let close = |sockets: &SocketLb| {
-        let closed = sockets.close_stale(open(&pod).as_fd());
-        closed.expect("the kernel closes sockets")
-    };
-    assert_eq!(close(&sockets), 0);
-    assert!(!sockets.set(&with_draining(1)).stale);
-    assert_eq!(close(&sockets), 0);
-    assert!(sockets.set(&with_fallback(2)).stale);
-    let kept = translated(SERVICE[0], 2);
-    assert_eq!(close(&sockets), 3);
-    for socket in lost {
-        let error = socket.recv(&mut [0]).expect_err("it was closed");
-        assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
-    }
-    for socket in [direct, kept] {
-        socket.send(&[0]).expect("the socket is still open");
-    }
 }
 
 /// Prints the `connect` rate to a plain address and to a Service.

@@ -95,10 +95,6 @@ impl PortCommand {
                 if !pod.labels.is_empty() {
                     entry["labels"] = pod.labels.into_iter().collect();
                 }
-                // Omit null values, because older agents reject unknown keys even if they are null.
-                if let Some(keys) = entry.as_object_mut() {
-                    keys.retain(|_, value| !value.is_null());
-                }
                 client::apply_change(Change::Add(EntryKind::Port, entry), &agent)
             }
             Self::Del { name, agent } => {

@@ -12,8 +12,7 @@ use crate::{Client, Mechanism, ServiceNode, mechanism};
 /// The frontends of each eBPF mechanism. An update costs what it changes.
 #[derive(Clone, Debug, Default)]
 pub struct ServicePlan {
-    /// The frontends of socket load balancing. The UDP frontends among them serve only the sockets
-    /// to which an older agent has assigned a backend.
+    /// The frontends of socket load balancing.
     pub sockets: Services,
     /// The frontends of direct server return.
     pub dsr: Services,
@@ -66,9 +65,6 @@ impl ServicePlan {
                 }
                 Mechanism::Nftables(_) => {}
             }
-        }
-        if node.socket_lb && at.protocol == Protocol::Udp && service.source_ranges.is_none() {
-            self.sockets.insert(at, Arc::clone(service));
         }
     }
 }

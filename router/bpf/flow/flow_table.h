@@ -65,7 +65,6 @@ DEFINE_ARRAY(flow_usage, 1, struct flow_usage);
 struct flow_config {
 	__u32 capacity; // 0 while the table is being resized
 	__u32 udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout; // conntrack's, in seconds
-	__u32 is_importing; // 1 during an upgrade, while only conntrack may know a TCP connection
 	__u32 is_conntrack_crowded; // 1 while conntrack is three quarters full
 };
 
@@ -294,8 +293,6 @@ static __always_inline bool has_overflowed(const struct scratch *scratch, const 
 
 	if (!usage || !config)
 		return false;
-	if (config->is_importing && protocol == IPPROTO_TCP)
-		return true;
 	at = get_share(usage, share_index(client, protocol))->overflow_ns;
 	return at && !is_older(at, scratch->now_ns, protocol == IPPROTO_TCP ? config->tcp_timeout :
 									      config->udp_stream_timeout);

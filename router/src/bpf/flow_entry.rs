@@ -14,8 +14,6 @@ pub(super) const REPLY_ZONE: u16 = 0x7fff;
 
 /// The values of `enum flow_owner` and `enum end_state` that the agent uses.
 pub(super) const OWNER_FLOW_TABLE: u8 = 1;
-pub(super) const OWNER_CONNTRACK: u8 = 2;
-pub(super) const OWNER_DNAT: u8 = 3;
 pub(super) const END_SYN: u8 = 1;
 pub(super) const END_OPEN: u8 = 2;
 pub(super) const END_FIN: u8 = 3;

@@ -14,6 +14,8 @@ use libbpf_rs::{MapCore, MapFlags, MapHandle};
 use super::flow_entry::{FlowEntry, FlowTuple};
 use super::flow_table::{FlowOperation, FlowTable, PINNED_MAPS, ShareTable, pin_paths};
 use super::maps::BpfMap;
+use super::{BpfDatapath, exported_flows};
+use crate::error::RouterError;
 use crate::pins::{attached_program_ids, map_ids};
 
 /// The pinned table, if this agent replaces it.
@@ -38,6 +40,26 @@ pub(super) fn pin_maps(loader: &mut EbpfLoader<'_>, pins: &Path, is_resizing: bo
     };
     for (map, path) in PINNED_MAPS.into_iter().zip(paths(pins)) {
         loader.map_pin_path(map, path);
+    }
+}
+
+impl BpfDatapath {
+    /// Replaces the previous agent's programs, and moves its flows if the table's size changes.
+    pub(crate) fn take_over_connections(&mut self) -> Vec<RouterError> {
+        let old = self.old_flows.take();
+        let frozen = old
+            .as_ref()
+            .map_or(Ok(()), |it| it.freeze(&self.flows, &self.pins));
+        let mut failed = self.take_over();
+        let retired = old.map_or(Ok(()), |it| it.retire(&self.flows, &self.pins));
+        if let Err(error) = frozen.and(retired) {
+            let doing = "cannot resize the flow table, so idle connections may break";
+            failed.push(RouterError::new(doing, error.to_string()));
+        }
+        // The next sweep retries.
+        let _ = self.flows.write_config();
+        exported_flows::remove(&self.pins, &std::mem::take(&mut self.exported_flows));
+        failed
     }
 }
 
@@ -98,7 +120,7 @@ impl OldFlowTable {
 
     /// Prepares the takeover by zeroing the capacity in the attached programs' `flow_config`. That
     /// map is not pinned, so no later agent inherits a frozen table if this one is killed.
-    pub(super) fn freeze(&self, new: &FlowTable, pins: &Path) -> io::Result<()> {
+    fn freeze(&self, new: &FlowTable, pins: &Path) -> io::Result<()> {
         let ids = map_ids(&attached_program_ids(pins)).into_iter();
         let maps = ids.filter_map(|it| MapHandle::from_map_id(it).ok());
         for map in maps.filter(|it| it.name() == "flow_config") {
@@ -113,7 +135,7 @@ impl OldFlowTable {
     }
 
     /// Completes the move, once no program uses this table.
-    pub(super) fn retire(self, new: &FlowTable, pins: &Path) -> io::Result<()> {
+    fn retire(self, new: &FlowTable, pins: &Path) -> io::Result<()> {
         let copied = self.copy_to(new, false);
         new.is_resizing.store(false, Ordering::SeqCst);
         let mut pins = new_pin_paths(pins).into_iter().zip(pin_paths(pins));

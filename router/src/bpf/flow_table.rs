@@ -21,7 +21,7 @@ use super::keys::to_mapped_octets;
 use super::maps::BpfMap;
 use super::{BpfDatapath, classifier, failed, format_error_chain};
 use crate::error::RouterError;
-use crate::pins::HOOK_MAP;
+use crate::pins::{HOOK_MAP, attached_program_ids};
 
 pub(super) const CONTROL_PROGRAM: &str = "viaduct_flow_control";
 pub(super) const PINNED_MAPS: [&str; 2] = ["flow_table", "flow_usage"];
@@ -67,12 +67,10 @@ struct FlowConfig {
     udp_stream_timeout: u32,
     tcp_timeout: u32,
     sctp_timeout: u32,
-    is_importing: u32,
     is_conntrack_crowded: u32,
 }
 bpf_struct! { FlowConfig = flow_config {
-    capacity, udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout, is_importing,
-    is_conntrack_crowded
+    capacity, udp_timeout, udp_stream_timeout, tcp_timeout, sctp_timeout, is_conntrack_crowded
 } }
 
 /// `enum flow_operation`.
@@ -104,7 +102,7 @@ impl FlowOperation {
 #[derive(Clone, Copy, Immutable, IntoBytes)]
 pub(super) struct FlowCommand {
     operation: u64,
-    pub(super) tuple: FlowTuple,
+    tuple: FlowTuple,
     entry: FlowEntry,
 }
 bpf_struct! { FlowCommand = flow_command { operation, tuple, entry } }
@@ -112,6 +110,17 @@ bpf_struct! { FlowCommand = flow_command { operation, tuple, entry } }
 /// Returns the pins of the table and of its usage counts.
 pub(super) fn pin_paths(pins: &Path) -> [PathBuf; 2] {
     PINNED_MAPS.map(|map| pins.join(format!("{HOOK_MAP}{map}-{LAYOUT_VERSION}")))
+}
+
+/// Unpins the table if no program is attached, because it has missed the traffic since. Also unpins
+/// usage counts that have lost their table.
+pub(super) fn remove_if_stale(pins: &Path) {
+    let paths = pin_paths(pins);
+    if !paths[0].exists() || attached_program_ids(pins).is_empty() {
+        for path in paths {
+            let _ = std::fs::remove_file(path);
+        }
+    }
 }
 
 /// How full the flow table is.
@@ -133,8 +142,6 @@ pub(super) struct FlowTable {
     shares: BpfMap<u32, ShareTable>,
     config: BpfMap<u32, FlowConfig>,
     control: OwnedFd,
-    /// Whether the table still lacks the connections of a release without one.
-    pub(super) is_importing: AtomicBool,
     /// Whether the attached programs still use a table of another size.
     pub(super) is_resizing: AtomicBool,
     pub(super) usage: AtomicCell<FlowUsage>,
@@ -181,11 +188,7 @@ impl BpfDatapath {
 }
 
 impl FlowTable {
-    pub(super) fn from_ebpf(
-        ebpf: &mut Ebpf,
-        is_importing: bool,
-        is_resizing: bool,
-    ) -> Result<Self, RouterError> {
+    pub(super) fn from_ebpf(ebpf: &mut Ebpf, is_resizing: bool) -> Result<Self, RouterError> {
         let fail = |e: &dyn std::error::Error| {
             failed("cannot set up the flow table")(format_error_chain(e))
         };
@@ -194,7 +197,6 @@ impl FlowTable {
         let control = program.fd().map_err(|e| fail(&e))?.as_fd();
         let table = Self {
             control: control.try_clone_to_owned().map_err(|e| fail(&e))?,
-            is_importing: is_importing.into(),
             is_resizing: is_resizing.into(),
             usage: AtomicCell::default(),
             shares: BpfMap::from_ebpf(ebpf, "flow_usage")?,
@@ -219,7 +221,6 @@ impl FlowTable {
             udp_stream_timeout: timeouts.udp_stream,
             tcp_timeout: timeouts.established,
             sctp_timeout: timeouts.sctp,
-            is_importing: self.is_importing.load(Ordering::SeqCst).into(),
             is_conntrack_crowded: (conntrack_sysctl("count").zip(conntrack_sysctl("max")))
                 .is_some_and(|(count, max)| max > 0 && count > max / 4 * 3)
                 .into(),

@@ -7,6 +7,7 @@ mod backend_slots;
 mod capture;
 mod dsr;
 pub(crate) mod encryption;
+mod exported_flows;
 mod fast_path;
 mod flow_entry;
 mod flow_eviction;
@@ -18,7 +19,6 @@ mod flows;
 mod gauges;
 mod heartbeat;
 mod keys;
-mod layout1;
 mod libbpf;
 mod link;
 mod load_options;
@@ -80,8 +80,7 @@ pub use self::nodeport::{NodePortConnection, NodePortTable};
 pub use self::outcomes::BpfVerdictCounts;
 pub use self::policy::PolicyMaps;
 pub(crate) use self::socket_lb::{
-    GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPeerKey, SocketPrograms,
-    counting_pins,
+    GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPrograms, socket_map_pins,
 };
 pub use self::steering::ClusterPrefix;
 pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};
@@ -207,8 +206,7 @@ impl BpfDatapath {
         mut options: BpfLoadOptions,
     ) -> Result<Self, RouterError> {
         // A previous agent's connections have to be forwarded until they are handed over.
-        options.features.node_ports |=
-            nodeport::pin_path(pins).exists() || layout1::node_ports::is_pinned(pins);
+        options.features.node_ports |= nodeport::pin_path(pins).exists();
         // XDP cannot see offloaded VLAN tags without BTF, or if lockdown forbids reading kernel
         // memory.
         options.reads_kernel &= has_btf();
@@ -239,7 +237,7 @@ impl BpfDatapath {
                 format!("{e}; is a BPF filesystem mounted there? (mount -t bpf bpf /sys/fs/bpf)"),
             )
         })?;
-        let is_upgrade = layout1::prepare_upgrade(pins);
+        flow_table::remove_if_stale(pins);
         let old_flows = OldFlowTable::open(pins, load.flow_capacity());
         let mut ebpf = load.load(Some(pins), old_flows.is_some())?;
         let Some(Map::Array(data)) = ebpf.map("heartbeat") else {
@@ -252,11 +250,7 @@ impl BpfDatapath {
         let memif_maps = (load.features.memif).then(|| SharedMaps::new(&ebpf, &memif::SHARED_MAPS));
         let reset_maps = reset_timeout::shared_maps(&ebpf)?;
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
-        let flows = Arc::new(FlowTable::from_ebpf(
-            &mut ebpf,
-            is_upgrade,
-            old_flows.is_some(),
-        )?);
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, old_flows.is_some())?);
         if let Some(old) = &old_flows {
             // The takeover copies again, and reports errors.
             let _ = old.copy_to(&flows, true);
@@ -286,7 +280,7 @@ impl BpfDatapath {
                 SampleRing::from_ebpf(&mut ebpf)?,
             )),
             translations: Some(NatOffload::from_ebpf(&mut ebpf, &flows)?),
-            exported_flows: layout1::exported_flows(&flows),
+            exported_flows: exported_flows::list(&flows),
             flows,
             old_flows,
             load_warnings: kept_size.into_iter().collect(),

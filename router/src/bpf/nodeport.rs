@@ -22,14 +22,13 @@ use crate::sys::now;
 
 /// The maps of `nodeport.h`.
 pub(super) const MAPS: [&str; 2] = ["nodeport_holds", "nodeport_lease"];
-/// `1 << PORT_HOLD_BITS` and `NODEPORT_SHARE`.
+/// `1 << PORT_HOLD_BITS`.
 const HOLD_CELLS: u32 = 1 << 18;
-const SHARE: u16 = 4095;
 
 /// `struct nodeport_state`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, FromBytes, Immutable, IntoBytes)]
-pub(super) struct State {
+struct State {
     first_ack: u32,
     fin_ack: [u32; 2],
     fin: [u8; 2],
@@ -58,10 +57,10 @@ bpf_struct! { PortHold = port_hold { until_seconds, owner } }
 /// A snapshot of a TCP connection that only the fast path knows.
 #[derive(Clone, Copy, Debug)]
 pub struct NodePortConnection {
-    pub(super) tuple: FlowTuple,
-    pub(super) nat_tuple: FlowTuple,
-    pub(super) opened_ns: u64,
-    pub(super) state: State,
+    tuple: FlowTuple,
+    nat_tuple: FlowTuple,
+    opened_ns: u64,
+    state: State,
 }
 
 impl NodePortConnection {
@@ -75,21 +74,14 @@ impl NodePortConnection {
         }
     }
 
-    /// Returns the commands that apply `operation` to the request's and the reply's entry.
-    pub(super) fn commands(&self, operation: FlowOperation) -> [FlowCommand; 2] {
-        let entries = [
-            (REQUEST_ZONE, self.tuple, self.nat_tuple),
-            (REPLY_ZONE, self.nat_tuple.reversed(), self.tuple),
+    /// Returns the commands that remove the request's and the reply's entry.
+    fn removals(&self) -> [FlowCommand; 2] {
+        let keys = [
+            (REQUEST_ZONE, self.tuple),
+            (REPLY_ZONE, self.nat_tuple.reversed()),
         ];
-        entries.map(|(zone, tuple, nat_tuple)| {
-            let mut entry = FlowEntry {
-                nat_tuple,
-                opened_ns: self.opened_ns,
-                share: SHARE,
-                ..FlowEntry::default()
-            };
-            entry.ends.as_mut_bytes()[..size_of::<State>()].copy_from_slice(self.state.as_bytes());
-            operation.on(FlowTuple { zone, ..tuple }, &entry)
+        keys.map(|(zone, tuple)| {
+            FlowOperation::Remove.on(FlowTuple { zone, ..tuple }, &FlowEntry::default())
         })
     }
 
@@ -136,7 +128,7 @@ impl NodePortConnection {
 }
 
 /// Lists the connections. This reads the whole table.
-pub(super) fn list(flows: &FlowTable) -> io::Result<Vec<NodePortConnection>> {
+fn list(flows: &FlowTable) -> io::Result<Vec<NodePortConnection>> {
     let mut all = Vec::new();
     flows.visit(|key, entry| {
         all.extend((key.zone == REQUEST_ZONE).then(|| NodePortConnection::new(key, entry)));
@@ -210,7 +202,7 @@ impl NodePortTable {
     /// # Errors
     /// Returns the bpf(2) error.
     pub fn remove(&self, connection: &NodePortConnection) -> io::Result<bool> {
-        let commands = connection.commands(FlowOperation::Remove);
+        let commands = connection.removals();
         Ok(self.refresh(connection)?.is_some() && self.flows.run(&commands)? == 0)
     }
 
@@ -251,17 +243,17 @@ impl NodePortTable {
 }
 
 impl Drop for NodePortTable {
-    /// Ends the lease, so that no connection opens after the export for a rollback.
+    /// Ends the lease, because no agent would hand a new connection over to conntrack.
     fn drop(&mut self) {
         let _ = self.lease.put(&0, &0);
     }
 }
 
-pub(super) const fn mix(hash: u64, word: u64) -> u64 {
+const fn mix(hash: u64, word: u64) -> u64 {
     (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-pub(super) fn fold(address: [u8; 16]) -> u64 {
+fn fold(address: [u8; 16]) -> u64 {
     let word = |bytes: Option<&[u8; 8]>| bytes.map_or(0, |it| u64::from_ne_bytes(*it));
     word(address.first_chunk()) ^ word(address.last_chunk()).rotate_left(32)
 }

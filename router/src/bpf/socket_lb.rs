@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use aya::maps::Map;
 use aya::programs::links::FdLink;
@@ -23,7 +23,7 @@ use crate::error::RouterError;
 use crate::pins::SOCKET_MAP;
 
 /// The maps that are pinned so that they survive agent restarts.
-const PINNED_MAPS: [&str; 4] = ["clients", "chosen", "answers", "peers"];
+const PINNED_MAPS: [&str; 2] = ["clients", "peers"];
 /// The version of the BPF map layouts, which is part of each pinned map's name. Increment it when a
 /// map's layout changes, so that the next agent starts with empty maps.
 const LAYOUT_VERSION: u32 = 1;
@@ -32,14 +32,12 @@ const COUNTING_MAPS: [&str; 2] = ["connections", "counted"];
 /// The number of entries read per system call.
 const BATCH_SIZE: usize = 1024;
 
-/// Returns the versioned pin name of a map.
-fn map_pin_name(map: &str) -> String {
-    format!("{SOCKET_MAP}{map}-{LAYOUT_VERSION}")
-}
-
-/// Returns the pin names of the maps that count connections.
-pub(crate) fn counting_pins() -> [String; 2] {
-    COUNTING_MAPS.map(map_pin_name)
+/// Returns the name and the versioned pin of each map that the programs keep in `pins`.
+pub(crate) fn socket_map_pins(pins: &Path, counts: bool) -> Vec<(&'static str, PathBuf)> {
+    let counting = COUNTING_MAPS.into_iter().filter(|_| counts);
+    let maps = PINNED_MAPS.into_iter().chain(counting);
+    let pin = |map| pins.join(format!("{SOCKET_MAP}{map}-{LAYOUT_VERSION}"));
+    maps.map(|map| (map, pin(map))).collect()
 }
 
 /// The IP address, port and protocol of a Service or backend (`struct l4_addr`).
@@ -106,28 +104,6 @@ pub(crate) struct GroupMemberKey {
 }
 bpf_struct! { GroupMemberKey = group_member_key { group, backend } }
 
-/// A map key made of a socket cookie and the address that the socket sent to
-/// (`struct socket_peer_key`).
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SocketPeerKey {
-    by: u64,
-    whom: L4Addr,
-    zero: u32,
-}
-bpf_struct! { SocketPeerKey = socket_peer_key { by: cookie, whom: peer, zero } }
-
-impl SocketPeerKey {
-    /// Creates a key from a socket's cookie and its peer.
-    pub(crate) const fn new(cookie: u64, peer: L4Addr) -> Self {
-        Self {
-            by: cookie,
-            whom: peer,
-            zero: 0,
-        }
-    }
-}
-
 /// The loaded socket load balancing programs and their maps.
 pub(crate) struct SocketPrograms {
     ebpf: Ebpf,
@@ -136,9 +112,6 @@ pub(crate) struct SocketPrograms {
     pub(crate) backends: MirroredHash<GroupIndexKey, L4Addr>,
     pub(crate) members: MirroredHash<GroupMemberKey, u32>,
     pub(crate) namespaces: MirroredHash<u64, u32>,
-    /// The BPF map from a (socket, backend) pair to the Service address that the socket originally
-    /// used. Only the eBPF programs write this map.
-    pub(crate) answers: BpfMap<SocketPeerKey, L4Addr>,
     /// The number of connections from this node to each backend. Only the eBPF programs update the
     /// counts.
     connections: BpfMap<L4Addr, u32>,
@@ -175,11 +148,8 @@ impl SocketPrograms {
             .map_max_entries("backends", backends)
             .map_max_entries("members", backends)
             .map_max_entries("connections", backends);
-        for map in PINNED_MAPS
-            .iter()
-            .chain(COUNTING_MAPS.iter().filter(|_| balance))
-        {
-            loader.map_pin_path(map, pins.join(map_pin_name(map)));
+        for (map, pin) in socket_map_pins(pins, balance) {
+            loader.map_pin_path(map, pin);
         }
         let mut ebpf = loader
             .load(aya::include_bytes_aligned!(concat!(
@@ -207,7 +177,6 @@ impl SocketPrograms {
             backends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/backends")?,
             members: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/members")?,
             namespaces: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/namespaces")?,
-            answers: BpfMap::from_ebpf(&mut ebpf, "answers")?,
             connections: BpfMap::from_ebpf(&mut ebpf, "connections")?,
             ebpf,
         })
@@ -222,11 +191,6 @@ impl SocketPrograms {
             Ok(())
         })?;
         Ok(all)
-    }
-
-    /// Returns whether an older agent may have assigned a backend to a UDP socket.
-    pub(crate) fn has_udp_sockets(&self) -> bool {
-        !matches!(self.answers.next_key(None), Ok(None))
     }
 
     /// Deletes a backend's connection counter. The caller must ensure that the backend has no

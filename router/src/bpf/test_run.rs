@@ -136,7 +136,7 @@ impl BpfTestRunner {
         }
         let loaded = xdp(&mut ebpf)?.load();
         loaded.map_err(|e| failed("cannot load viaduct_underlay")(format_error_chain(&e)))?;
-        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, false, false)?);
+        let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, false)?);
         Ok(Self {
             devices: MirroredMap::new("devices", BpfMap::from_ebpf(&mut ebpf, "devices")?),
             vteps: MirroredMap::new("vteps", BpfMap::from_ebpf(&mut ebpf, "vteps")?),

@@ -34,8 +34,7 @@ type AttachResult<T> = Result<T, Box<dyn Error>>;
 
 /// The name of the link on a VXLAN device, without the ifindex at its end.
 const VXLAN_LINK: &str = "vxlan-ingress-";
-/// The name of the link on another NIC, without the ifindex. With this prefix, release 3883fc4f
-/// removes the link after a rollback.
+/// The name of the link on another NIC, without the ifindex.
 const NIC_LINK: &str = "underlay-nic-";
 
 /// The settings of the encryption programs, which are fixed once the programs are loaded.

@@ -20,10 +20,8 @@ mod xsk_binding;
 mod zero_copy;
 
 use std::os::fd::RawFd;
-use std::path::Path;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use viaduct_fib::{FibReaderFactory, FibUpdate, PortId};
 
 pub use self::attached::{AttachHook, AttachedInterface, PodAttachment};
@@ -161,15 +159,11 @@ impl Router {
     ///
     /// Replaces the previous agent's programs, which have kept forwarding until now, and removes
     /// its links from other interfaces. Returns the number of links removed, and any takeover
-    /// errors. `namespaces` are those of the containers, and `cluster` holds the pod CIDRs.
-    pub fn finish_startup(
-        &mut self,
-        namespaces: &[&Path],
-        cluster: &[IpNet],
-    ) -> (usize, Vec<RouterError>) {
+    /// errors.
+    pub fn finish_startup(&mut self) -> (usize, Vec<RouterError>) {
         // Use the shorter timeout from now on.
         self.busy_timeout = BUSY_TIMEOUT;
-        let mut failed = self.programs.take_over_connections(namespaces, cluster);
+        let mut failed = self.programs.take_over_connections();
         failed.extend(self.enable_xdp_decap().err());
         let ports = (0..).map(PortId).take(self.ports.len());
         failed.extend(ports.filter_map(|it| self.start_admitting(it).err()));

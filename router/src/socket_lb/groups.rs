@@ -1,7 +1,5 @@
 //! Writes backend groups to the socket load balancing maps.
 
-use viaduct_ir::Protocol;
-
 use super::desired::BackendGroup;
 use crate::backend_groups::BpfBackendGroup;
 use crate::bpf::{GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPrograms};
@@ -44,9 +42,9 @@ impl BpfBackendGroup for BackendGroup {
     }
 }
 
-/// Returns the keys by which the programs find a client's last backend, for affinity and UDP.
+/// Returns the keys by which the programs find a client's last backend, for session affinity.
 fn member_keys(backends: &BackendGroup, group: u32) -> impl Iterator<Item = GroupMemberKey> {
-    let is_sticky = backends.affinity > 0 || backends.protocol == Protocol::Udp;
+    let is_sticky = backends.affinity > 0;
     let members = backends.members().filter(move |_| is_sticky);
     members.map(move |backend| GroupMemberKey { group, backend })
 }

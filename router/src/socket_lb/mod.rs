@@ -14,20 +14,18 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use viaduct_ir::{Frontend, Protocol, Services};
+use viaduct_ir::{Frontend, Services};
 
 use self::desired::BackendGroup;
 pub use self::redirects::find_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
-use crate::bpf::{L4Addr, SocketPeerKey, SocketPrograms};
+use crate::bpf::SocketPrograms;
 use crate::error::RouterError;
 pub use crate::netns::netns_cookie_of;
 use crate::pins::{remove_empty_dirs, remove_unused_maps, socket_pins};
-use crate::sock_diag::{ESTABLISHED, SockDiag};
 
 /// The interval at which the connection counters of removed backends are deleted.
 const COUNTER_GC_INTERVAL: Duration = Duration::from_secs(600);
@@ -69,9 +67,6 @@ pub struct SocketLbChanges {
     pub written: usize,
     /// The number of Service addresses that did not fit in the maps and fall back to kernel NAT.
     pub overflowed: usize,
-    /// Whether a UDP backend was removed. If so, the caller must call [`SocketLb::close_stale`] for
-    /// each network namespace, to close the sockets that are still connected to that backend.
-    pub stale: bool,
 }
 
 /// Manages the socket load balancing programs. The programs stay attached and keep their maps when
@@ -150,7 +145,6 @@ impl SocketLb {
             if old.is_some_and(|old| Some(old) == new.as_ref()) {
                 continue;
             }
-            changes.stale |= old.is_some_and(|old| old.loses_udp_backend(new.as_ref()));
             self.groups.set(at, new, &mut self.programs);
             changes.written += usize::from(self.has(frontend));
         }
@@ -233,32 +227,6 @@ impl SocketLb {
             ));
         }
         problems
-    }
-
-    /// Closes the stale UDP sockets in a network namespace, and returns how many were closed. A
-    /// socket is stale if the eBPF programs connected it to a backend, and that backend has stopped
-    /// serving. Sockets whose packets are NATed are never stale.
-    ///
-    /// The application would otherwise never notice. Afterwards, a read fails with `ECONNABORTED`
-    /// and a send with `EDESTADDRREQ`.
-    ///
-    /// # Errors
-    /// Returns the kernel's error, which is `EOPNOTSUPP` without `CONFIG_INET_DIAG_DESTROY`.
-    pub fn close_stale(&self, namespace: BorrowedFd<'_>) -> io::Result<usize> {
-        let mut sockets = SockDiag::open(namespace, Protocol::Udp)?;
-        let mut closed = 0;
-        for socket in sockets.list(ESTABLISHED)? {
-            let peer = L4Addr::new(socket.peer, Protocol::Udp);
-            let key = SocketPeerKey::new(socket.cookie, peer);
-            let Some(service) = self.programs.answers.get(&key)? else {
-                continue;
-            };
-            let group = self.groups.installed.get(&service);
-            if !group.is_some_and(|it| it.contains(peer)) {
-                closed += usize::from(sockets.destroy(&socket)?);
-            }
-        }
-        Ok(closed)
     }
 
     /// Detaches the programs pinned in `pins`, if any, so that kernel NAT handles all Services.

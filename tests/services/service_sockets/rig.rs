@@ -2,20 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
-use socket2::SockRef;
 use viaduct_ir::{ExternalBackends, Frontend, NoBackendAction, Protocol, Service, Services};
 use viaduct_router::{SocketLb, SocketLbOptions, netns_cookie_of};
 
-use crate::common::{self, Namespace, Testbed, run_ok};
+use crate::common::{self, Namespace, Testbed};
 
 /// The Service's addresses, which have no route.
 pub(super) const SERVICE: [&str; 2] = ["10.96.0.1:80", "[fd00:96::1]:80"];
@@ -34,7 +32,7 @@ pub(super) fn in_netns<T: Send>(namespace: &Namespace, body: impl FnOnce() -> T 
     })
 }
 
-pub(super) fn open(namespace: &Namespace) -> File {
+fn open(namespace: &Namespace) -> File {
     File::open(format!("/run/netns/{}", namespace.name)).expect("a namespace")
 }
 
@@ -114,14 +112,6 @@ pub(super) fn udp_socket_for(destination: &str) -> UdpSocket {
     socket
 }
 
-/// Sends a datagram, and returns the backend's number and the reply's apparent source address.
-pub(super) fn probe_udp(socket: &UdpSocket, to: &str) -> (u8, SocketAddr) {
-    let mut reply = [0];
-    socket.send_to(&[0], to).expect("it is sent");
-    let (_, from) = socket.recv_from(&mut reply).expect("a reply");
-    (reply[0], from)
-}
-
 /// Returns a dual-stack TCP and UDP Service with these backends.
 pub(super) fn services(backends: &[u8]) -> Services {
     services_with(backends, None, NoBackendAction::Refused)
@@ -153,62 +143,6 @@ pub(super) fn services_with(
         }
     }
     services
-}
-
-/// Returns the test Service with backend 3, after applying `change` to it. `change` receives the
-/// Service and a list that holds the address of backend `n`.
-fn services_changed(n: u8, change: fn(&mut Service, Arc<[SocketAddr]>)) -> Services {
-    let all = services(&[3]).into_iter().map(|(at, service)| {
-        let mut service = Service::clone(&service);
-        change(&mut service, [backend(n, at.address.is_ipv6())].into());
-        (at, Arc::new(service))
-    });
-    all.collect()
-}
-
-pub(super) fn with_fallback(n: u8) -> Services {
-    services_changed(n, |service, backends| service.fallback = backends)
-}
-
-pub(super) fn with_draining(n: u8) -> Services {
-    services_changed(n, |service, backends| service.draining = backends)
-}
-
-/// Records in node `a`'s pinned BPF maps that `socket` uses backend `n` for `service`. This
-/// imitates state left by an earlier agent that load-balanced UDP sockets. Returns the backend's
-/// address.
-pub(super) fn inherit_backend(
-    bed: &Testbed,
-    socket: &UdpSocket,
-    service: &str,
-    n: u8,
-) -> SocketAddr {
-    let service: SocketAddr = service.parse().expect("an address");
-    let backend = backend(n, service.ip().to_canonical().is_ipv6());
-    let cookie = SockRef::from(socket).cookie().expect("a socket cookie");
-    let endpoint = |at: SocketAddr| {
-        let address = match at.ip() {
-            IpAddr::V4(it) => it.to_ipv6_mapped(),
-            IpAddr::V6(it) => it,
-        };
-        [
-            &address.octets()[..],
-            &at.port().to_be_bytes()[..],
-            &[17, 0][..],
-        ]
-        .concat()
-    };
-    for (map, from, to) in [("chosen", service, backend), ("answers", backend, service)] {
-        let key = [cookie.to_ne_bytes().to_vec(), endpoint(from), vec![0; 4]].concat();
-        let pin = options(bed, "a").pins.join(format!("sockets-map-{map}-1"));
-        let mut bpftool = Command::new("bpftool");
-        bpftool.args(["map", "update", "pinned"]).arg(pin);
-        for (name, bytes) in [("key", key), ("value", endpoint(to))] {
-            bpftool.arg(name).args(bytes.iter().map(u8::to_string));
-        }
-        run_ok(&mut bpftool);
-    }
-    backend
 }
 
 fn frontend(at: SocketAddr, protocol: Protocol) -> Frontend {

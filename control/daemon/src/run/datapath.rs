@@ -6,7 +6,6 @@ use viaduct_router::{ClusterPrefix, Router, attached_program_ids};
 
 use crate::datapath::options::{current_netns, vni};
 use crate::datapath::shared_router::{RouterDataPlane, SharedRouter};
-use crate::orchestrator::StateSnapshot;
 use crate::services::maps::ServiceMaps;
 
 /// Logs how many eBPF programs were inherited from the previous agent, and records which network
@@ -45,13 +44,8 @@ pub(super) fn data_plane(
 
 /// Completes the takeover from the previous agent, by detaching that agent's eBPF programs from the
 /// interfaces that this agent does not manage.
-pub(super) fn finish_takeover(router: &SharedRouter, state: &StateSnapshot) {
-    let containers = state.desired.containers();
-    let namespaces = containers.filter_map(|(_, it)| it.namespace.as_ref()?.path.as_deref());
-    let network = state.desired.config().networks.first();
-    let cluster = network.map_or(&[][..], |it| &it.cluster_prefixes);
-    let (foreign, failed) =
-        (router.lock()).finish_startup(&namespaces.collect::<Vec<_>>(), cluster);
+pub(super) fn finish_takeover(router: &SharedRouter) {
+    let (foreign, failed) = router.lock().finish_startup();
     for warning in std::mem::take(&mut router.lock().programs.load_warnings) {
         tracing::warn!("{warning}");
     }

@@ -272,7 +272,7 @@ async fn serve(
         flows: flow_thread.as_ref().map(flows::FlowThread::flows),
     };
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
-    finish_takeover(&router, &handler.orchestrator.states().borrow());
+    finish_takeover(&router);
     let (supervisor, mut failure) = (notify_ready(config), None);
 
     let node_status = report_node_status(cluster, config, handler.clone(), install_cni);

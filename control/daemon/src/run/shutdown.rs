@@ -135,12 +135,7 @@ pub(super) async fn apply_exit_policy(config: &Config, kernel: &Kernel, handler:
                 encryption.remove();
             }
         }
-        OnExit::Kernel | OnExit::FailClosed => {
-            router.lock().leave_attached();
-            if let Err(error) = router.lock().programs.export_connections() {
-                tracing::warn!(%error, "cannot export the open connections; a rollback may break some");
-            }
-        }
+        OnExit::Kernel | OnExit::FailClosed => router.lock().leave_attached(),
     }
 }
 

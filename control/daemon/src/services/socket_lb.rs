@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::Context;
@@ -41,9 +40,7 @@ impl SocketLbState {
         let pods = PodNamespaces::from_snapshot(state);
         self.exclusions = self.scanner.exclusions(&pods);
         let write = |sockets: &mut SocketLb, host| {
-            if sockets.set(services).stale {
-                close_stale(sockets, &pods);
-            }
+            sockets.set(services);
             let cookies = pods.namespaces().map(|it| it.cookie);
             let cookies = cookies.filter(|it| !self.exclusions.contains_key(it));
             sockets.set_namespaces(cookies.chain([host]))?;
@@ -72,20 +69,5 @@ impl SocketLbState {
         };
         let problems = synced.unwrap_or_else(|error| vec![format!("{error:#}")]);
         [problems, pods.problems].concat()
-    }
-}
-
-/// Aborts each UDP socket whose Service backend has been removed since the eBPF programs connected
-/// the socket to that backend. The abort lets the socket's process notice that the backend is gone.
-fn close_stale(sockets: &SocketLb, pods: &PodNamespaces) {
-    let paths = pods.namespaces().filter_map(|it| it.path.as_deref());
-    for path in paths.chain([Path::new(OWN_NETNS)]) {
-        let closed = File::open(path).and_then(|it| sockets.close_stale(it.as_fd()));
-        match closed {
-            Ok(0) => {}
-            Ok(closed) => tracing::debug!(closed, "closed UDP sockets whose backend was removed"),
-            // The container is exiting, or its namespace is not visible to the agent.
-            Err(error) => tracing::debug!("{}: {error}", path.display()),
-        }
     }
 }

@@ -32,13 +32,13 @@ pub(crate) fn set_aside(path: &Path) -> String {
 
 /// Checks whether `uid` is root or the user that runs this process.
 pub(crate) fn is_trusted(uid: u32) -> bool {
-    static OWN: LazyLock<Option<u32>> = LazyLock::new(|| process_owner("self"));
+    static OWN: LazyLock<Option<u32>> = LazyLock::new(own_uid);
     uid == 0 || Some(uid) == *OWN
 }
 
-/// Returns the real UID of a process.
-pub(crate) fn process_owner(pid: &str) -> Option<u32> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+/// Returns the real UID of this process.
+fn own_uid() -> Option<u32> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
     let uids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
     uids.split_whitespace().next()?.parse().ok()
 }

@@ -303,8 +303,6 @@ impl StoredKind for SecretObject {
 impl StoredKind for ConfigMapObject {
     type Name = ObjectName;
     type Plain = CaBundle;
-    // The RBAC rules of earlier releases do not allow reading ConfigMaps.
-    const OPTIONAL: bool = true;
 
     fn all(cluster: &mut Cluster) -> &mut Objects<ObjectName, CaBundle> {
         &mut cluster.web.authorities

@@ -18,14 +18,9 @@ use anyhow::{Context, bail};
 use viaduct_config::RuntimeConfig;
 use viaduct_gossip::random;
 
-use crate::util::files::{is_trusted, process_owner};
-
 /// The abstract Unix socket name that an agent binds in order to lock its network namespace. Every
 /// Viaduct release uses this same name.
 const ROUTER: &str = "viaduct/router";
-/// The prefix of an abstract Unix socket name. The node's name follows the prefix. Agents from
-/// earlier releases read the node's name from the socket name, for use in their error messages.
-const NODE: &str = "viaduct/node/";
 /// The prefix of the abstract Unix socket name that an agent binds to mark its network namespace as
 /// in use. The prefix is followed by `RANDOM/NODE`. The random part prevents other users from
 /// binding the name first, so the agent can mark the namespace even while another user has bound
@@ -47,23 +42,15 @@ pub(crate) fn lock(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<File> 
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     let since = Instant::now();
-    let mut replaced = false;
     loop {
         let file = options.open(&path);
         let file = file.with_context(|| format!("cannot open {shown}"))?;
         let metadata = file.metadata()?;
-        // Earlier releases leave a world-readable file, which any user may have open.
-        let public = metadata.mode() & 0o066 != 0 && !replaced;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) if since.elapsed() < TIMEOUT => {
                 sleep(PAUSE);
                 continue;
-            }
-            Err(TryLockError::WouldBlock)
-                if public && !has_agent(runtime, node, metadata.ino()) =>
-            {
-                tracing::warn!("replacing {shown}: the process that has locked it is not an agent");
             }
             Err(TryLockError::WouldBlock) => {
                 bail!("an agent for node {node} is running (it holds {shown}); stop it first")
@@ -73,37 +60,10 @@ pub(crate) fn lock(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<File> 
             }
         }
         // An agent that exits unlinks the file, and a lock on an unlinked file has no effect.
-        if !fs::metadata(&path).is_ok_and(|it| it.ino() == metadata.ino()) {
-            continue;
-        }
-        if !public {
+        if fs::metadata(&path).is_ok_and(|it| it.ino() == metadata.ino()) {
             return Ok(file);
         }
-        fs::remove_file(&path).with_context(|| format!("cannot replace {shown}"))?;
-        replaced = true;
     }
-}
-
-/// Returns whether the process that holds the lock file appears to be a Viaduct agent. This
-/// function checks more than `/proc/locks`, because that file omits the processes of other PID
-/// namespaces.
-fn has_agent(runtime: &RuntimeConfig, node: &str, inode: u64) -> bool {
-    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-    let mut owners = lockers(&locks, inode).into_iter().filter_map(process_owner);
-    owners.any(is_trusted) || is_running(runtime, node) || namespace_holder().is_some()
-}
-
-/// Returns the PIDs that hold a flock on `inode`, given the text of `/proc/locks`.
-fn lockers(locks: &str, inode: u64) -> Vec<&str> {
-    let suffix = format!(":{inode}");
-    let holders = locks.lines().filter_map(|line| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        match fields[..] {
-            [_, "FLOCK", _, _, pid, file, ..] if file.ends_with(&suffix) => Some(pid),
-            _ => None,
-        }
-    });
-    holders.collect()
 }
 
 /// Removes the agent's control socket and lock file.
@@ -121,7 +81,7 @@ pub(crate) fn is_running(runtime: &RuntimeConfig, node: &str) -> bool {
 /// A lock that reserves the thread's network namespace for this agent. Dropping the lock releases
 /// the namespace.
 #[derive(Debug)]
-pub(crate) struct NamespaceLock(#[expect(dead_code, reason = "held")] [Option<UnixDatagram>; 3]);
+pub(crate) struct NamespaceLock(#[expect(dead_code, reason = "held")] [Option<UnixDatagram>; 2]);
 
 impl NamespaceLock {
     /// Locks the thread's network namespace for the agent of the node named `node`.
@@ -150,8 +110,7 @@ impl NamespaceLock {
         if let Some(other) = other {
             bail!(namespace_taken_message(&other));
         }
-        let label = bind(&format!("{NODE}{node}")).context(doing)?;
-        Ok(Self([shared, own, label]))
+        Ok(Self([shared, own]))
     }
 }
 
@@ -199,10 +158,10 @@ fn lasting(holder: impl Fn() -> Option<String>) -> Option<String> {
 }
 
 fn holder_in(names: &[String]) -> Option<String> {
-    let after = |prefix: &str| names.iter().find_map(|name| name.strip_prefix(prefix));
-    let node = match after(AGENT).and_then(|rest| rest.split_once('/')) {
+    let agent = names.iter().find_map(|name| name.strip_prefix(AGENT));
+    let node = match agent.and_then(|rest| rest.split_once('/')) {
         Some((_, node)) => node,
-        None if names.iter().any(|name| name == ROUTER) => after(NODE).unwrap_or_default(),
+        None if names.iter().any(|name| name == ROUTER) => "",
         None => return None,
     };
     Some(node.to_owned())
@@ -210,52 +169,18 @@ fn holder_in(names: &[String]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]
     fn the_holder_is_found_by_name() {
         for (names, holder) in [
-            ("viaduct/node/x other", None),
+            ("viaduct/other", None),
             ("viaduct/router", Some("")),
-            ("viaduct/node/node-a viaduct/router", Some("node-a")),
             ("viaduct/agent/0123/node-b", Some("node-b")),
         ] {
             let names: Vec<_> = names.split(' ').map(str::to_owned).collect();
             assert_eq!(holder_in(&names).as_deref(), holder, "{names:?}");
         }
         assert!(namespace_taken_message("node-a").contains("node node-a's agent"));
-    }
-
-    #[test]
-    fn only_a_granted_flock_on_the_inode_counts() {
-        let locks = "1: FLOCK  ADVISORY  WRITE 10 00:1a:77 0 EOF\n\
-                     1: -> FLOCK  ADVISORY  WRITE 11 00:1a:77 0 EOF\n\
-                     2: POSIX  ADVISORY  READ 12 00:1a:77 0 EOF\n\
-                     3: FLOCK  ADVISORY  WRITE 13 00:1a:177 0 EOF\n";
-        assert_eq!(lockers(locks, 77), ["10"]);
-    }
-
-    #[test]
-    fn the_lock_file_of_a_release_is_respected_and_then_made_private() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let runtime = RuntimeConfig {
-            directory: directory.path().to_owned(),
-            ..RuntimeConfig::default()
-        };
-        let path = runtime.lock_path("a");
-        let release = File::create(&path).expect("a file");
-        let public = fs::Permissions::from_mode(0o644);
-        release.set_permissions(public).expect("its mode");
-        release.try_lock().expect("free");
-        let error = lock(&runtime, "a").expect_err("held").to_string();
-        assert!(error.contains("is running"), "{error}");
-
-        release.unlock().expect("held");
-        let held = lock(&runtime, "a").expect("free");
-        assert_eq!(held.metadata().expect("a file").mode() & 0o077, 0);
-        release.try_lock().expect("it is another inode");
-        assert!(File::create(&path).expect("a file").try_lock().is_err());
     }
 }
