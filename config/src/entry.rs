@@ -34,8 +34,6 @@ pub struct PodEntry {
     pub ingress_rate: Option<i64>,
     pub ingress_burst: Option<i64>,
     pub attach: Option<String>,
-    // Earlier releases reject these keys. Omitting them when unset keeps the checkpoint readable
-    // after a downgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -221,7 +219,7 @@ mod tests {
     use crate::{Mac, PodIdentityConfig};
 
     fn config() -> Config {
-        let text = "[node]\nname = 'node-a'\n[underlay]\ninterface = 'eth0'\n[workers]\nmax_ports = 3\n\
+        let text = "[node]\nname = 'node-a'\n[underlay]\ninterface = 'eth0'\n[workers]\nmax_pods = 3\n\
             [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
             cluster_prefixes = ['10.244.0.0/16']\n\
             [[pods]]\ninterface = 'veth-web'\naddresses = ['10.244.1.2']\n\

@@ -1,5 +1,22 @@
 //! Rewrites TOML and serde error messages for operators, and suggests fixes for typos.
 
+/// The names in 0.3.0's files that are errors, each with the name to suggest.
+const RENAMED: [(&str, &str); 13] = [
+    ("hooks", "ebpf"),
+    ("slow_path", "kernel_fallback"),
+    ("settled", "fast_path"),
+    ("gather_us", "batch_delay_us"),
+    ("max_ports", "max_pods"),
+    ("services_at_connect", "socket_lb"),
+    ("authority", "ca_public_key"),
+    ("authority_key", "ca_key_file"),
+    ("authority", "ca"),
+    ("first-sight", "tofu"),
+    ("closed", "deny"),
+    ("open", "allow"),
+    ("refused", "fail"),
+];
+
 /// Rewrites an error message of the `toml` crate as one line that suggests a fix.
 pub(crate) fn explain(message: &str) -> String {
     unknown_key(message)
@@ -11,11 +28,12 @@ pub(crate) fn explain(message: &str) -> String {
 }
 
 /// Returns the entry of `known` with the smallest edit distance to `word`, if the distance is small
-/// enough that `word` could be a typo of that entry.
+/// enough that `word` could be a typo of that entry. A [`RENAMED`] word matches its new name.
 pub(crate) fn closest_match<'a>(
     word: &str,
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
+    let is_renamed = |candidate: &str| RENAMED.iter().any(|it| it.0 == word && it.1 == candidate);
     // Truncate the word: a long one is not a typo, and the distance costs the product of both
     // lengths.
     let word: Vec<char> = word
@@ -25,7 +43,14 @@ pub(crate) fn closest_match<'a>(
         .collect();
     known
         .into_iter()
-        .map(|candidate| (edit_distance(&word, candidate), candidate))
+        .map(|candidate| {
+            let distance = if is_renamed(candidate) {
+                0
+            } else {
+                edit_distance(&word, candidate)
+            };
+            (distance, candidate)
+        })
         .filter(|(distance, candidate)| *distance <= (candidate.chars().count() / 3).max(1))
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
@@ -111,7 +136,7 @@ mod tests {
         assert_eq!(distance("", "abc"), 3);
         assert_eq!(distance("abc", ""), 3);
         assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("max-ports", "max_ports"), 0);
+        assert_eq!(distance("max-pods", "max_pods"), 0);
     }
 
     #[test]

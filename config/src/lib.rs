@@ -6,11 +6,10 @@
 //!
 //! `raw` is the file as written, with a span for each value. `validate` turns it into the types in
 //! `model`. `source` converts spans to lines and columns, and `hint` rewrites the parser's
-//! messages. `aliases` has the old names that stay valid.
+//! messages.
 
 #![forbid(unsafe_code)]
 
-mod aliases;
 mod entry;
 mod error;
 mod from_cluster;
@@ -25,7 +24,6 @@ mod selector;
 mod source;
 mod validate;
 
-pub use aliases::{ALIASES, Alias};
 pub use entry::{ConfigEntry, EntryError, PodEntry, RouteEntry};
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use from_cluster::PodCidrError;

@@ -12,7 +12,7 @@ use toml::de::{DeTable, Deserializer};
 use crate::error::{ConfigError, ConfigErrors};
 use crate::model::Config;
 use crate::source::{ErrorCollector, SourceFile};
-use crate::{aliases, hint, raw, validate};
+use crate::{hint, raw, validate};
 
 /// The maximum size of a configuration file in bytes (16 MiB).
 pub const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -123,9 +123,8 @@ fn parse(
         let offset = error.span().map_or(0, |span| span.start);
         source.error(offset, hint::explain(error.message()))
     };
-    let mut document = DeTable::parse(text).map_err(locate)?;
+    let document = DeTable::parse(text).map_err(locate)?;
     let mut problems = ErrorCollector::new(source);
-    aliases::resolve(document.get_mut(), &mut problems);
     let mut root = raw::Root::deserialize(Deserializer::from(document)).map_err(locate)?;
     defaults.apply_to(&mut root);
     if let Some(network) = root.networks.first_mut().filter(|_| !cluster.is_empty()) {

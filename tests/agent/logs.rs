@@ -40,12 +40,6 @@ fn json_log_lines_have_level_and_message() {
 }
 
 #[test]
-fn released_log_target_selects_the_reconciler() {
-    let log = log(&[], "off,viaduct_agent=debug");
-    assert!(log.contains("viaduct_reconciler::"), "{log}");
-}
-
-#[test]
 fn startup_error_is_logged_as_json() {
     let run = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct"));

@@ -43,7 +43,7 @@ fn a_damaged_checkpoint_loses_nothing() {
     let (node, mut agent) = one_agent(&mut bed);
     let (app, db) = (bed.pod(&node, "app", 9), bed.namespace("db"));
     for command in [
-        "port add --interface veth-app --address 10.244.1.9",
+        "pod add --interface veth-app --address 10.244.1.9",
         "route add 10.244.7.0/24 --vtep 192.0.2.7 --peer far",
     ] {
         agent.assert_command(command);
@@ -296,7 +296,7 @@ fn an_identical_add_succeeds_and_a_conflicting_one_fails() {
     let mut bed = Testbed::new();
     let (node, agent) = one_agent(&mut bed);
     let web = bed.pod(&node, "web", 2);
-    let port = "port add --interface veth-web --address 10.244.1.2";
+    let port = "pod add --interface veth-web --address 10.244.1.2";
     let route = "route add 10.244.7.0/24 --vtep 192.0.2.7 --peer far";
     for (command, succeeds) in [
         (port, true),

@@ -78,8 +78,6 @@ REJECTED = {
     f"{LOAD_BALANCER},{BGP},bgp.password=secret": "password",
     f"{LOAD_BALANCER},{BGP},bgp.peerAddress=router": "peerAddress",
     "bgp.advertisements[0].podCIDRs=true": "needs a peer",
-    "config.hooks.settled=true,config.ebpf.fast_path=false": "config.ebpf.fast_path and config.hooks.settled",
-    "config.workers.max_ports=1,config.workers.max_pods=2": "config.workers.max_pods and config.workers.max_ports",
     "config.kernel_fallback.masquerade=false": "set masquerade.enabled",
     "encryption.mode=strict": "mode",
     "config.encryption.port=51820": "needs encryption.enabled",
@@ -113,7 +111,7 @@ AF_XDP_REQUESTS = {
     "memif.enabled=true,memif.namespaces={voice}": [1, "682Mi"],
     "afXdp.workers=4,afXdp.podQueues=2": [4, "792Mi"],
     "config.workers.count=2,config.workers.max_pods=250": [2, "765Mi"],
-    "config.workers.max_ports=10": [1, "300Mi"],
+    "config.workers.max_pods=10": [1, "300Mi"],
     "resources.requests.cpu=500m": ["500m", "426Mi"],
     "resources.limits.memory=400Mi": [1, "300Mi"],
     "resources=null": [None, None],
@@ -158,7 +156,7 @@ def kustomize(*patches, everything=True):
         if everything:
             text = re.sub(r"#(- \S+\.yaml)", r"\1", text)
             keys = r"\[(?!af_xdp)\w+\]|servers|services|cilium_policies|flannel|routing"
-            keys += "|cluster |key_file|trust|authority_key"
+            keys += "|cluster |key_file|trust|ca_key_file"
             config = re.sub(rf"^#({keys})", r"\1", config, flags=re.MULTILINE)
             config += '[[load_balancer.pools]]\nname = "public"\naddresses = ["198.51.100.16/28"]\n'
         text += f"patches: {json.dumps([{'path': it} for it in patches])}\n"
@@ -321,7 +319,7 @@ def configurations_are_valid():
 def config_passes_through():
     """Checks that `config` reaches the file with its types. A values file has only floats."""
     pool = {"name": "a", "addresses": ["198.51.100.1"], "labels": {"example.com/tier": 'a "b"'}, "auto": False}
-    tables = {"workers": {"flow_cache": 4194304, "cpus": [1]}, "hooks": {"settled": False}}
+    tables = {"workers": {"flow_cache": 4194304, "cpus": [1]}, "ebpf": {"fast_path": False}}
     networks = [{"vni": 7}, {"name": "b", "vni": 8}]
     with tempfile.NamedTemporaryFile("w") as file:
         json.dump({"loadBalancer": {"enabled": True, "pools": [pool]}, "config": tables | {"networks": networks}}, file)
@@ -329,30 +327,6 @@ def config_passes_through():
         config = tomllib.loads(configuration(render(files=[file.name])))
     wanted = tables | {"load_balancer": {"pools": [pool]}, "networks": [{"name": "default", "vni": 7}, networks[1]]}
     return differences(wanted, {name: config.get(name) for name in wanted})
-
-
-def old_names_are_rendered():
-    """Checks that the new names, alone or with the old ones, give the file that an older agent reads."""
-    pairs = {
-        "hooks.settled=false": "ebpf.fast_path=false",
-        "slow_path.on_exit=kernel": "kernel_fallback.on_exit=kernel",
-        "workers.max_ports=9": "workers.max_pods=9",
-        "workers.gather_us=0": "workers.batch_delay_us=0",
-        "kubernetes.services_at_connect=false": "kubernetes.socket_lb=false",
-        "containers.unknown_pods=open": "containers.unknown_pods=allow",
-        "gossip.trust=authority": "gossip.trust=ca",
-        "gossip.authority_key=/key": "gossip.ca_key_file=/key",
-    }
-
-    def rendered(*keys):
-        settings = ("gossip.enabled=true,prepareUninstall=true", *(f"config.{it}" for it in keys))
-        return tomllib.loads(configuration(render(*settings)))
-
-    old = rendered(*pairs)
-    wrong = differences([{"settled": False}, "/key"], [old.get("hooks"), old["gossip"]["authority_key"]])
-    for others in ([], pairs, ["hooks.settled=null", "gossip.authority_key=null"]):
-        wrong += differences(old, rendered(*others, *pairs.values()))
-    return wrong
 
 
 def migration_values_are_valid(objects="migration_settings.yaml", *settings):
@@ -367,14 +341,14 @@ def migration_values_are_valid(objects="migration_settings.yaml", *settings):
 
 
 def compatibility_is_optional():
-    """Checks that the key appears only if it is set, because older agents reject it."""
+    """Checks that the key appears only if it is set."""
     settings = ("ingress.enabled=true", "ingress.enabled=true,ingress.compatibility=ingress-nginx")
     found = [tomllib.loads(configuration(render(it)))["ingress"].get("compatibility") for it in settings]
     return [] if found == [None, "ingress-nginx"] else [f"compatibility is {found}"]
 
 
 def domain_settings_are_optional():
-    """Checks that `[domains]` has only the keys that are set, because older agents reject the table."""
+    """Checks that `[domains]` has only the keys that are set."""
     settings = ["", "minTTLSeconds=5", "maxPerPod=100 maxPerNamespace=2000000 proxyPort=5353"]
     settings.append("dnsService=a/b rejectCode=nxdomain")
     rendered = [render(*(f"policies.domains.{key}" for key in it.split())) for it in settings]
@@ -481,19 +455,23 @@ def keys_are_random():
     return wrong + ["existingSecret is ignored"] * (secret in render("gossip.enabled=true,gossip.existingSecret=own"))
 
 
-def render_token(secrets):
-    """Renders the metrics token against a mock API server, which has the Secrets with these names."""
+def render_hook(template, existing, *settings):
+    """Renders one template against a mock API server, which has the `existing` objects by path."""
     resources = [
         {"name": "namespaces", "kind": "Namespace", "namespaced": False, "verbs": ["get"]},
         {"name": "secrets", "kind": "Secret", "namespaced": True, "verbs": ["get"]},
+        {"name": "pods", "kind": "Pod", "namespaced": True, "verbs": ["get"]},
     ]
+    daemon_sets = {"name": "daemonsets", "kind": "DaemonSet", "namespaced": True, "verbs": ["get"]}
+    apps = {"groupVersion": "apps/v1", "version": "v1"}
     replies = {
         "/version": {"major": "1", "minor": "33", "gitVersion": "v1.33.0"},
         "/api": {"kind": "APIVersions", "versions": ["v1"]},
-        "/apis": {"kind": "APIGroupList", "groups": []},
+        "/apis": {"kind": "APIGroupList", "groups": [{"name": "apps", "versions": [apps], "preferredVersion": apps}]},
+        "/apis/apps/v1": {"kind": "APIResourceList", "groupVersion": "apps/v1", "resources": [daemon_sets]},
         "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": resources},
         "/api/v1/namespaces/kube-system": {"kind": "Namespace"},
-    } | {f"/api/v1/namespaces/viaduct/secrets/{it}": {"kind": "Secret"} for it in secrets}
+    } | existing
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
@@ -508,15 +486,49 @@ def render_token(secrets):
         # The mock knows none of the other templates' kinds.
         chart = shutil.copytree(CHART, Path(temporary, "chart"), ignore=shutil.ignore_patterns("templates"))
         (chart / "templates").mkdir()
-        shutil.copy(CHART / "templates/metrics-token.yaml", chart / "templates")
+        for path in (CHART / "templates" / template, *CHART.glob("templates/*.tpl")):
+            shutil.copy(path, chart / "templates")
         threading.Thread(target=server.serve_forever, daemon=True).start()
         options = ["--dry-run=server", f"--kube-apiserver=http://127.0.0.1:{server.server_port}"]
-        options += ["--kubeconfig=/dev/null", "--disable-openapi-validation"]
+        options += ["--kubeconfig=/dev/null", "--disable-openapi-validation", *(f"--set={it}" for it in settings)]
         try:
             manifest = output(helm.program(), "template", "viaduct", chart, "-n", "kube-system", *options)
         finally:
             server.shutdown()
     return parse(manifest) if manifest.strip() else {}
+
+
+def render_token(secrets):
+    """Renders the metrics token for a cluster that has the Secrets with these names."""
+    existing = {f"/api/v1/namespaces/viaduct/secrets/{it}": {"kind": "Secret"} for it in secrets}
+    return render_hook("metrics-token.yaml", existing)
+
+
+def upgrade_checks_the_configuration():
+    """Runs the command of the pre-upgrade hook on the file that the hook mounts."""
+    agents = {"/apis/apps/v1/namespaces/viaduct/daemonsets/viaduct": {"apiVersion": "apps/v1", "kind": "DaemonSet"}}
+    wrong = ["the hook runs without agents"] * bool(render_hook("config-check.yaml", {}))
+    cases = {
+        "config.ebpf.fast_path=false": None,
+        EVERYTHING: None,
+        "config.hooks.settled=false": "did you mean `ebpf`?",
+        "config.containers.unknown_pods=open": "did you mean `allow`?",
+    }
+    for setting, error in cases.items():
+        (pod,) = render_hook("config-check.yaml", agents, setting).values()
+        (container,) = pod["spec"]["containers"]
+        (item,) = pod["spec"]["volumes"][0]["downwardAPI"]["items"]
+        text = pod["metadata"]["annotations"][item["fieldRef"]["fieldPath"].split("'")[1]]
+        wrong += differences(tomllib.loads(text), tomllib.loads(configuration(render(setting))))
+        with tempfile.TemporaryDirectory() as temporary:
+            Path(temporary, item["path"]).write_text(text)
+            arguments = [it.replace(container["volumeMounts"][0]["mountPath"], temporary) for it in container["args"]]
+            try:
+                output("env", "NODE_NAME=a", "unshare", "--net", viaduct.built() / "viaduct", *arguments)
+                wrong += [f"{setting} is accepted"] * bool(error)
+            except Failure as failure:
+                wrong += [] if error and error in str(failure) else [f"{setting}: {failure}"]
+    return wrong
 
 
 def metrics_token_is_generated_once():
@@ -572,7 +584,7 @@ def check():
         "the chart rejects bad values": rejects_bad_values(),
         "the agent accepts each platform's configuration": configurations_are_valid(),
         "configuration keys pass through the chart": config_passes_through(),
-        "the chart accepts both names, and renders the old ones": old_names_are_rendered(),
+        "an upgrade checks the configuration first": upgrade_checks_the_configuration(),
         "the values of the migration check resolve its findings": migration_values_are_valid(),
         "ingress.compatibility is rendered only if set": compatibility_is_optional(),
         "policies.domains is rendered only if set": domain_settings_are_optional(),

@@ -101,16 +101,15 @@ def provide(cluster, version=TODAY):
     """Gives nodes the image, and the cluster a copy of deploy/ with the prefixes of its pods."""
     provide_image(cluster, version)
     folder = cluster.folder / version.name
+    if version != TODAY:
+        convert(folder / "viaduct.toml")
     chosen = dict(SERVICES) if cluster.proxy == "viaduct" else {}
-    # Earlier versions of deploy/ have policies off.
-    if "#policies = true" in (folder / "viaduct.toml").read_text():
-        chosen |= {"#policies = true": "policies = true"}
     chosen |= {"#[dns]": "[dns]"} if cluster.dns == "viaduct" else {}
     balancer = "[load_balancer]\n"
     for pool in pools():
         balancer += "[[load_balancer.pools]]\n" + "".join(f"{key} = {json.dumps(it)}\n" for key, it in pool.items())
     chosen |= {"#[ingress]": "[ingress]"} if cluster.proxy == "viaduct" else {}
-    chosen |= {"[slow_path]": f"{balancer}\n[slow_path]"} if cluster.proxy == "viaduct" else {}
+    chosen |= {"[kernel_fallback]": f"{balancer}\n[kernel_fallback]"} if cluster.proxy == "viaduct" else {}
     configure(cluster, "viaduct.toml", {'["10.244.0.0/16"]': json.dumps(PODS)} | chosen, version)
     if cluster.proxy == "viaduct":
         configure(cluster, "kustomization.yaml", {"#- ingress.yaml": "- ingress.yaml"}, version)
@@ -123,15 +122,15 @@ def provide(cluster, version=TODAY):
         gossip(cluster, version)
 
 
-def with_old_names(setting):
-    """Rewrites `table.key=value` with the old table and key, which deploy/viaduct.toml uses."""
-    old = dict(re.findall(r"^(\S+): (\S+)$", (ROOT / "deploy/chart/old-names.yaml").read_text(), re.MULTILINE))
-    return re.sub(r"^(\w+)\.(\w+)", lambda it: f"{old.get(it[1], it[1])}.{old.get(it[0], it[2])}", setting)
+def convert(path):
+    """Gives a release's configuration today's names, by the changelog's command."""
+    script = re.search(r"^sed -i.old -E '(.*?)'", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE | re.DOTALL)[1]
+    subprocess.run(["sed", "-i", "-E", script, path], check=True)
 
 
 def choose(cluster, setting, version):
     """Puts a setting, `table.key=value`, into the cluster's copy of the configuration."""
-    said = re.fullmatch(r"(\w+)\.(\w+=.+)", with_old_names(setting))
+    said = re.fullmatch(r"(\w+)\.(\w+=.+)", setting)
     if not said:
         raise Failure(f"{setting!r} is not of the form TABLE.KEY=VALUE")
     path = cluster.folder / version.name / "viaduct.toml"
@@ -149,7 +148,7 @@ def gossip(cluster, version):
         keys.mkdir()
         key = subprocess.run([built() / "viaduct", "key", "new"], check=True, capture_output=True).stdout
         (keys / "cluster.key").write_bytes(key)
-        subprocess.run([built() / "viaduct", "authority", "new", keys / "authority.key"], check=True)
+        subprocess.run([built() / "viaduct", "ca", "new", keys / "authority.key"], check=True)
     shutil.copytree(keys, folder, dirs_exist_ok=True)
     for file, begin in (("viaduct.toml", "#[gossip]"), ("kustomization.yaml", "#secretGenerator:")):
         text = (folder / file).read_text()
@@ -194,7 +193,7 @@ def upgrade(cluster):
 def uninstall(cluster):
     """Removes Viaduct from drained nodes, as docs/install.md describes."""
     kubectl = cluster.control.kubectl
-    configure(cluster, "viaduct.toml", {"[slow_path]\n": '[slow_path]\non_exit = "remove"\n'})
+    configure(cluster, "viaduct.toml", {"[kernel_fallback]\n": '[kernel_fallback]\non_exit = "remove"\n'})
     apply(cluster)
     kubectl("-n", "viaduct", "delete", "ds/viaduct-ingress", "--cascade=foreground", "--ignore-not-found")
     for pod in kubectl("-n", "viaduct", "get", "pods", "--output=name").split():

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use super::config::convert;
 use super::fixtures::{RECORDED_ROOT, Release};
 use super::history;
 use super::json::{losses, parse};
@@ -61,7 +62,7 @@ impl CompatAgent {
             bed,
         };
         let fixture = |file: &str| format!("{name}/{file}");
-        let config = release.text(&fixture("viaduct.toml"));
+        let config = convert(&release.text(&fixture("viaduct.toml")));
         agent.write("viaduct.toml", config.replace(RECORDED_ROOT, &root));
         agent.write("boot_id", BOOT_ID);
         if let Some(history) = &agent.history {
@@ -143,6 +144,12 @@ impl CompatAgent {
     /// Runs a CLI command with `--json` and returns its output. The exit code is ignored, because a
     /// command that ran correctly can still exit with a nonzero code to report a negative result.
     pub(super) fn query(&self, words: &str) -> Value {
+        // The recorded reports have this command under its old name.
+        let words = if words == "ports" {
+            "interfaces"
+        } else {
+            words
+        };
         let output = Command::new(VIADUCT)
             .args(words.split(' '))
             .args(["--json", "--directory"])

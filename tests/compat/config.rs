@@ -1,11 +1,72 @@
-//! The example configurations of a release.
+//! The example configurations of a release, converted as the changelog describes.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use viaduct_config::{Config, GossipTrust, HostDefaults, KubernetesConfig, OnExit};
 
 use super::fixtures::Release;
+use crate::common::run_ok;
+
+/// Runs the changelog's command for old names on a configuration.
+pub(super) fn convert(text: &str) -> String {
+    let changelog = include_str!("../../CHANGELOG.md");
+    let mut blocks = changelog.split("```sh\n").skip(1);
+    let block = blocks.find(|it| it.starts_with("sed "));
+    let (command, _) = block.and_then(|it| it.split_once("```")).expect("sed");
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("viaduct.toml");
+    fs::write(&file, text).expect("a file");
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &command.replace("/etc/viaduct/", "")]);
+    run_ok(shell.current_dir(&directory));
+    fs::read_to_string(file).expect("a file")
+}
+
+#[test]
+fn the_changelogs_command_converts_the_kustomizations_file() {
+    let old = include_str!("301a4f9d/config/deploy/viaduct.toml");
+    let (before, commented) = old.split_once("#[gossip]").expect("[gossip]");
+    let old = format!("{before}[gossip]{}", commented.replacen("\n#", "\n", 4));
+    let error = Config::parse(&old, "viaduct.toml").expect_err("old names");
+    assert!(error.to_string().contains("did you mean"), "{error}");
+    let new = convert(&old);
+    let config = load(&new);
+    daemon_set(&config);
+    let key_file = "/etc/viaduct-gossip/authority.key".into();
+    let trust = config.gossip.expect("[gossip]").trust;
+    assert_eq!(trust, GossipTrust::SharedAuthority { key_file });
+    assert_eq!(convert(&new), new);
+}
+
+#[test]
+fn the_changelogs_command_converts_every_notation_and_nothing_else() {
+    // Each `<old|new>` is replaced by one of its sides.
+    let template = r#"
+[<hooks|ebpf>]
+<settled|fast_path> = false
+<hooks|ebpf>.<settled|fast_path>=false
+<slow_path|kernel_fallback> = { device = "hooks" }
+workers = { <gather_us|batch_delay_us> = 7, '<max_ports|max_pods>' = 9 }
+#<services_at_connect|socket_lb> = false
+containers.unknown_pods = '<closed|deny>'
+unknown_pods = "<open|allow>"
+unknown_pods = "<refused|fail>"
+reject_code = "refused"
+trust = '<first-sight|tofu>'
+gossip = { trust = "<authority|ca>", <authority|ca_public_key> = "00" }
+<authority_key|ca_key_file> = "/etc/hooks.d/authority.key"
+config: {<hooks|ebpf>: {<settled|fast_path>: false}, gossip: {trust: <authority|ca>}}
+  <hooks|ebpf>:
+"#;
+    let [old, new] = [0, 1].map(|side| {
+        let parts = template.split(['<', '>']);
+        let parts = parts.map(|it| it.split('|').nth(side).unwrap_or(it));
+        parts.collect::<String>()
+    });
+    assert_eq!(convert(&old), new);
+}
 
 pub(super) fn examples(release: &Release) {
     let single = release.text("config/examples/single-node.toml");
@@ -16,7 +77,7 @@ pub(super) fn examples(release: &Release) {
         demo_node(&load(&text), n, letter);
     }
     let text = release.text("config/deploy/viaduct.toml");
-    daemon_set(&load(&text), text.contains("\npolicies = true"));
+    daemon_set(&load(&convert(&text)));
 }
 
 fn load(text: &str) -> Config {
@@ -83,7 +144,6 @@ fn every_key(example: &str) {
     let config = enable(
         example,
         &[
-            "authority_key",
             "ca_key_file",
             "manifests",
             "service_prefixes",
@@ -108,11 +168,9 @@ fn every_key(example: &str) {
     );
 
     // Encryption excludes XDP on the underlay.
-    let encryption = example.find("\n#[encryption]").zip(
-        example
-            .find("\n[slow_path]")
-            .or(example.find("\n[kernel_fallback]")),
-    );
+    let encryption = example
+        .find("\n#[encryption]")
+        .zip(example.find("\n[kernel_fallback]"));
     let example = example.replace(
         encryption.map_or("", |(start, end)| &example[start..end]),
         "",
@@ -120,7 +178,6 @@ fn every_key(example: &str) {
     let config = enable(
         &example,
         &[
-            "authority =",
             "ca_public_key",
             "certificate",
             "servers = [\"https",
@@ -173,7 +230,7 @@ fn demo_node(config: &Config, n: u8, letter: char) {
     assert_eq!((&*pool.name, &pool.addresses[..]), ("demo", &[range][..]));
 }
 
-fn daemon_set(config: &Config, policies: bool) {
+fn daemon_set(config: &Config) {
     assert_eq!(config.node.name, "from-host");
     assert_eq!(config.underlay.interface, "ens1");
     assert_network(config, "", "10.244.0.0/16");
@@ -185,7 +242,7 @@ fn daemon_set(config: &Config, policies: bool) {
     };
     assert_eq!(config.kubernetes, Some(in_cluster));
     assert!(config.slow_path.masquerade && !config.services);
-    assert_eq!(config.policies, policies);
+    assert!(config.policies);
     let metrics = config.metrics.as_ref().expect("[metrics]");
     assert_eq!(list(&metrics.listen), "[::]:7951");
 }

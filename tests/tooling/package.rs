@@ -267,7 +267,7 @@ fn package_installs_upgrades_and_purges_cleanly() {
     let output = machine.run("systemd-analyze verify viaduct.service 2>&1");
     assert!(!output.contains("viaduct"), "{output}");
     machine.run("systemd-analyze security --threshold=50 viaduct.service");
-    let config = "[node]\nname = 'host'\n[underlay]\ninterface = 'eth0'\n[workers]\nmax_ports = 16\n[[networks]]\nname = 'default'\nvni = 1\n\
+    let config = "[node]\nname = 'host'\n[underlay]\ninterface = 'eth0'\n[workers]\nmax_pods = 16\n[[networks]]\nname = 'default'\nvni = 1\n\
         pod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n";
     machine.run(&format!(
         "printf '%s' \"{config}\" >/etc/viaduct/viaduct.toml; systemctl start viaduct"
@@ -299,7 +299,13 @@ fn package_installs_upgrades_and_purges_cleanly() {
     });
 
     let first = machine.unit_property("MainPID");
-    machine.run("dpkg --install /root/viaduct.deb");
+    // An invalid configuration leaves the running agent alone.
+    machine.run("sed -i.good s/max_pods/max_ports/ /etc/viaduct/viaduct.toml");
+    let refusal = machine.run("! dpkg --install /root/viaduct.deb 2>&1");
+    assert!(refusal.contains("did you mean `max_pods`?"), "{refusal}");
+    assert_eq!(machine.unit_property("MainPID"), first);
+    machine.run("mv /etc/viaduct/viaduct.toml.good /etc/viaduct/viaduct.toml");
+    machine.run("dpkg --configure viaduct");
     assert_ne!(
         machine.unit_property("MainPID"),
         first,

@@ -28,6 +28,9 @@ pub(super) struct CheckArgs {
     /// Check the Kubernetes cluster instead of this host, before installing Viaduct
     #[arg(long)]
     kubernetes: bool,
+    /// Check only the file's keys and values, without inspecting this host or the cluster
+    #[arg(long, conflicts_with_all = ["kubernetes", "migrate", "compatibility"])]
+    syntax_only: bool,
     /// Report whether each Kubernetes object will work, behave differently or be refused. Reads the
     /// manifests at PATH, or the cluster if PATH is omitted. Exits with 1 if anything is refused or
     /// unreadable
@@ -48,8 +51,8 @@ pub(super) struct CheckArgs {
 
 impl CheckArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let checks_cluster = self.kubernetes || self.migrate.is_some();
-        let load = if checks_cluster {
+        let runs_anywhere = self.kubernetes || self.syntax_only || self.migrate.is_some();
+        let load = if runs_anywhere {
             load_for_cluster
         } else {
             load
@@ -67,7 +70,10 @@ impl CheckArgs {
         }
         let mut config = config.context("--config is required")?;
         config.runtime = self.directories.apply_to(config.runtime)?;
-        if self.kubernetes {
+        if self.syntax_only {
+            let about = "only its syntax was checked";
+            print_findings(&config, Vec::new(), [""; 2], about, self.format)
+        } else if self.kubernetes {
             check_kubernetes(&config, self.format)
         } else {
             check(&config, self.format)

@@ -7,12 +7,10 @@ use viaduct_api::flows::{FlowFilter, FlowVerdict};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum VerdictArg {
     /// Forwarded
-    #[value(alias = "carried")]
     Forwarded,
     /// Dropped by the datapath
     Dropped,
     /// Denied by policy
-    #[value(alias = "refused")]
     Denied,
 }
 
@@ -66,8 +64,7 @@ impl FilterArgs {
     /// Converts the filter back into command-line options for `viaduct flows`.
     pub(super) fn to_args(&self) -> Vec<String> {
         let verdict = self.verdict.and_then(|it| it.to_possible_value());
-        // Every release accepts the old name, which is the alias.
-        let verdict = verdict.and_then(|it| it.get_name_and_aliases().last().map(str::to_owned));
+        let verdict = verdict.map(|it| it.get_name().to_owned());
         let all = [
             ("pod", &self.pod),
             ("namespace", &self.namespace),
@@ -93,19 +90,7 @@ mod tests {
             verdict: Some(VerdictArg::Denied),
             ..FilterArgs::default()
         };
-        assert_eq!(filter.to_args(), ["--namespace=shop", "--verdict=refused"]);
+        assert_eq!(filter.to_args(), ["--namespace=shop", "--verdict=denied"]);
         assert!(FilterArgs::default().to_args().is_empty());
-    }
-
-    #[test]
-    fn verdicts_are_accepted_as_the_table_prints_them() {
-        for (word, verdict) in [
-            ("carried", VerdictArg::Forwarded),
-            ("forwarded", VerdictArg::Forwarded),
-            ("refused", VerdictArg::Denied),
-            ("denied", VerdictArg::Denied),
-        ] {
-            assert_eq!(VerdictArg::from_str(word, false), Ok(verdict));
-        }
     }
 }

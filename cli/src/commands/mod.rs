@@ -124,7 +124,7 @@ enum Command {
     /// Show live packet and bit rates per pod, worker load and drops
     Top(TopArgs),
     /// List pod and underlay interfaces with their traffic counters
-    #[command(name = "interfaces", alias = "ports")]
+    #[command(name = "interfaces")]
     Ports(AgentClient),
     /// List routes to other nodes, with their source and age
     Routes {
@@ -193,10 +193,10 @@ enum Command {
         config: PathBuf,
     },
     /// Create the gossip CA and sign node certificates
-    #[command(subcommand, name = "ca", alias = "authority")]
+    #[command(subcommand, name = "ca")]
     Authority(authority::AuthorityCommand),
     /// Add, remove or list pod interfaces on a running agent
-    #[command(subcommand, name = "pod", alias = "port")]
+    #[command(subcommand, name = "pod")]
     Port(PortCommand),
     /// Add or remove a static route on a running agent
     #[command(subcommand)]

@@ -2,7 +2,6 @@
 //! message.
 
 mod af_xdp;
-mod aliases;
 mod bgp;
 mod dns;
 mod domains;
@@ -17,6 +16,7 @@ mod kubernetes;
 mod load_balancer;
 mod memif;
 mod metrics;
+mod old_names;
 mod overlay;
 mod several;
 mod source_grants;
@@ -35,7 +35,7 @@ address = "192.0.2.1"
 [workers]
 count = 2
 cpus = [0, 1]
-max_ports = 3
+max_pods = 3
 [runtime]
 directory = "/run/viaduct"
 [[networks]]

@@ -49,8 +49,6 @@ impl LogFormat {
 pub fn log_to_stderr(format: LogFormat) {
     let directives = std::env::var(tracing_subscriber::EnvFilter::DEFAULT_ENV).ok();
     let directives = directives.filter(|asked| !asked.is_empty());
-    // `viaduct_agent` is an alias: the reconciler's log target in 0.2.0.
-    let directives = directives.map(|it| it.replace("viaduct_agent", "viaduct_reconciler"));
     let filter = tracing_subscriber::EnvFilter::builder()
         .with_default_directive(tracing::Level::INFO.into())
         .parse_lossy(directives.as_deref().unwrap_or(DEFAULT_FILTER));

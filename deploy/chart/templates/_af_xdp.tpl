@@ -1,10 +1,10 @@
-{{/* Adds the `afXdp` values to the configuration. Takes `Values` and `tables`. Defaults are omitted,
-because older agents reject [af_xdp]. `afXdp` itself can be missing with --reuse-values. */}}
+{{/* Adds the `afXdp` values to the configuration. Takes `Values` and `tables`. Defaults are omitted.
+`afXdp` itself can be missing with --reuse-values. */}}
 {{- define "viaduct.afXdp" -}}
 {{- $afXdp := .Values.afXdp | default dict }}
 {{- $table := dict }}
 {{- if $afXdp.enabled }}
-  {{- if eq (dig "hooks" "settled" true .tables | toJson) "false" }}
+  {{- if eq (dig "ebpf" "fast_path" true .tables | toJson) "false" }}
     {{- fail "afXdp.enabled excludes config.ebpf.fast_path=false" }}
   {{- end }}
   {{- $_ := set $table "enabled" true }}
@@ -56,7 +56,7 @@ from values.yaml, unless it has a limit, which the result might exceed. */}}
 {{- if (.Values.afXdp).enabled }}
   {{- $workers := .Values.config.workers | default dict }}
   {{- $count := int ($workers.count | default .Values.afXdp.workers | default 1) }}
-  {{- $pods := $workers.max_pods | default $workers.max_ports | default 110 }}
+  {{- $pods := $workers.max_pods | default 110 }}
   {{- $queues := mul $pods (.Values.afXdp.podQueues | default 1) }}
   {{- /* 150 MiB, 45 per worker and 2.1 per pod queue, kernel memory included. */}}
   {{- $memory = add 150 (mul 45 $count) (div (mul 21 $queues) 10) | max 300 }}

@@ -5,7 +5,7 @@
 {{- $tables := dict
   "kubernetes" (dict "services" $values.services.enabled "policies" $values.policies.enabled "flannel" $values.flannelMigration.enabled)
   "underlay" (dict "select" "node-ip")
-  "slow_path" (dict "masquerade" $values.masquerade.enabled)
+  "kernel_fallback" (dict "masquerade" $values.masquerade.enabled)
 }}
 {{- with $values.clusterCIDRs }}{{ $_ := set $network "cluster_prefixes" . }}{{ end }}
 {{- with $values.apiServers }}{{ $_ := set $tables.kubernetes "servers" . }}{{ end }}
@@ -62,9 +62,9 @@
 {{- if $values.gossip.enabled }}
   {{- $_ := set $tables "gossip" (dict
     "cluster" "kubernetes"
-    "trust" "authority"
+    "trust" "ca"
     "key_file" "/etc/viaduct-gossip/cluster.key"
-    "authority_key" "/etc/viaduct-gossip/authority.key"
+    "ca_key_file" "/etc/viaduct-gossip/authority.key"
   ) }}
 {{- end }}
 
@@ -94,7 +94,7 @@
   "kubernetes.servers" "apiServers"
   "underlay.routing" "nativeRouting.enabled"
   "encryption.mode" "encryption.mode"
-  "slow_path.masquerade" "masquerade.enabled"
+  "kernel_fallback.masquerade" "masquerade.enabled"
   "load_balancer.pools" "loadBalancer.pools"
   "load_balancer.on_cordon" "loadBalancer.onCordon"
   "bgp.peers" "bgp.peers"
@@ -105,36 +105,20 @@
   "ingress.compatibility" "ingress.compatibility"
   "ingress.gateway_api" "gatewayAPI.enabled"
 }}
-{{- /* `config` accepts both names. The file gets the old ones, which an older agent can read. */}}
-{{- $oldNames := .Files.Get "old-names.yaml" | fromYaml }}
-{{- $newNames := dict }}
-{{- range $new, $old := $oldNames }}{{ $_ := set $newNames $old $new }}{{ end }}
-{{- $spellings := dict }}
-{{- range $givenName, $table := omit $values.config "networks" }}
-  {{- $name := get $oldNames $givenName | default $givenName }}
+{{- range $name, $table := omit $values.config "networks" }}
   {{- if not (hasKey $tables $name) }}
     {{- with get $switches $name }}{{ fail (printf "config.%s needs %s.enabled=true" $name .) }}{{ end }}
     {{- $_ := set $tables $name dict }}
   {{- end }}
-  {{- range $givenKey, $value := $table }}
-    {{- $spelling := printf "config.%s.%s" $givenName $givenKey }}
-    {{- $newPath := printf "%s.%s" (get $newNames $name | default $name) $givenKey }}
-    {{- $key := get $oldNames $newPath | default $givenKey }}
+  {{- range $key, $value := $table }}
     {{- $path := printf "%s.%s" $name $key }}
-    {{- with get $oldNames (printf "%s.%v" $newPath $value) }}{{ $value = . }}{{ end }}
-    {{- with get $reserved $path }}{{ fail (printf "set %s instead of %s" . $spelling) }}{{ end }}
-    {{- $isSet := not (kindIs "invalid" $value) }}
-    {{- if not (hasKey $spellings $path) }}
-      {{- $_ := set (get $tables $name) $key $value }}
-      {{- if $isSet }}{{ $_ := set $spellings $path $spelling }}{{ end }}
-    {{- else if and $isSet (ne (toJson $value) (toJson (index $tables $name $key))) }}
-      {{- fail (printf "%s and %s are the same setting, with different values; remove one, or set it to null" (get $spellings $path) $spelling) }}
-    {{- end }}
+    {{- with get $reserved $path }}{{ fail (printf "set %s instead of config.%s" . $path) }}{{ end }}
+    {{- $_ := set (get $tables $name) $key $value }}
   {{- end }}
 {{- end }}
 {{- include "viaduct.afXdp" (dict "Values" $values "tables" $tables) }}
 {{- include "viaduct.checkUnderlayXdp" $tables }}
-{{- if $values.prepareUninstall }}{{ $_ := set $tables.slow_path "on_exit" "remove" }}{{ end }}
+{{- if $values.prepareUninstall }}{{ $_ := set $tables.kernel_fallback "on_exit" "remove" }}{{ end }}
 {{- $networks := $values.config.networks | default (list dict) }}
 {{- range $key, $value := first $networks }}{{ $_ := set $network $key $value }}{{ end }}
 

@@ -46,15 +46,6 @@ null or absent. The types in [`control/api/src/`](../control/api/src) describe t
 were skipped.
 "#;
 
-const OLD_NAMES: &str = "
-## Old names
-
-The old names stay valid, as do `carried` and `refused` for `--verdict`.
-
-| Old command | New command |
-|---|---|
-";
-
 const JSON_NAMES: &str = "
 ### JSON names
 
@@ -202,12 +193,6 @@ fn cli_page() {
     describe(&mut page, "viaduct", &Cli::command(), &common);
     describe(&mut page, PLUGIN, &KubectlPlugin::command(), &common);
     page += JSON_OUTPUT;
-    page += OLD_NAMES;
-    for command in Cli::command().get_subcommands() {
-        for old in command.get_all_aliases() {
-            writeln!(page, "| `{old}` | `{}` |", command.get_name()).unwrap();
-        }
-    }
     page += JSON_NAMES;
     for (command, renames) in COMMANDS {
         describe_renames(&mut page, command, "", renames);

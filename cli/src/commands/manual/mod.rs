@@ -8,8 +8,6 @@ mod golden;
 #[path = "../../../../tests/manual/markdown.rs"]
 mod markdown;
 #[cfg(test)]
-mod old_names;
-#[cfg(test)]
 #[path = "../../../../tests/manual/shell.rs"]
 mod shell;
 

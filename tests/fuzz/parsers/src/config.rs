@@ -6,7 +6,12 @@ use viaduct_config::{Config, ConfigEntry};
 
 /// The configuration against which added pods and routes are validated.
 static BASE: LazyLock<Config> = LazyLock::new(|| {
-    let text = include_str!("../../../compat/6af81c4/node-a/viaduct.toml");
+    let text = "node.name = 'node-a'\nunderlay.interface = 'eth0'\nworkers.max_pods = 8\n\
+        [kubernetes]\nservices = true\n\
+        [[networks]]\nname = 'default'\nvni = 1\n\
+        cluster_prefixes = ['10.244.0.0/16', 'fd00:10:244::/48']\n\
+        [[networks]]\nname = 'storage'\nvni = 2\nport = 4789\n\
+        pod_prefixes = ['10.245.1.0/24']\ncluster_prefixes = ['10.245.0.0/16']\n";
     Config::parse(text, "node.toml").expect("valid")
 });
 
