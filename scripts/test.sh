@@ -9,14 +9,11 @@ cargo_test() { # CARGO_ARGUMENT... -- TEST_ARGUMENT...
     cargo test --locked "$@"
 }
 
-mixed() { # [COMMIT]
-    local commit=${1:-301a4f9d} names
-    local -A tests=([6af81c4]=a_node_of_the_release [3883fc4f]=survive_upgrades_and_a_rollback
-        [301a4f9d]="compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation lifecycle memif::commands")
-    [ -n "${tests[$commit]:-}" ] || die "usage: ./dev test mixed [301a4f9d|3883fc4f|6af81c4]"
-    read -ra names <<<"${tests[$commit]}"
-    [ -n "${VIADUCT_RELEASED:-}" ] || debug_released "$commit"
-    VIADUCT_RELEASED=${VIADUCT_RELEASED:-$PWD/target/released-$commit/target/debug/viaduct} tests/runner.py --ignored "${names[@]}"
+mixed() {
+    local commit=301a4f9d
+    [ -n "${VIADUCT_RELEASED:-}" ] || debug_released $commit
+    VIADUCT_RELEASED=${VIADUCT_RELEASED:-$PWD/target/released-$commit/target/debug/viaduct} tests/runner.py --ignored \
+        compat::release_upgrade datapath::flow_table services::fast_node_ports af_xdp::annotation lifecycle memif::commands
 }
 
 # Installs encap-attack in a virtual environment under target/, and runs the tests that use it.
@@ -74,7 +71,7 @@ run_tests() {
     kernel-wireguard) kernel_wireguard "${@:2}" ;;
     netfilter) netfilter "${@:2}" ;;
     zero-copy) zero_copy "${@:2}" ;;
-    mixed) mixed "${@:2}" ;;
+    mixed) mixed ;;
     arm64) arm64_tests "${@:2}" ;;
     cgroup-v2)
         install "${emulators[amd64]}" "${vm_packages[@]}" buildah busybox-static yq

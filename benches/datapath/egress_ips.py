@@ -26,7 +26,7 @@ FAILOVER_AIM, GATEWAY_AIM, UNSELECTED_AIM = 3, 0.95, 0.97
 ATTEMPT_TIMEOUT, FAILOVER_TIMEOUT = 0.05, 30
 GOSSIP = """
 load_balancer.pools = [{{ name = "egress", addresses = ["{pool}/32"] }}]
-gossip.trust = "first-sight"
+gossip.trust = "tofu"
 gossip.cluster = "bench"
 gossip.key_file = "{key}"
 gossip.state = "{key.parent}/gossip"

@@ -56,7 +56,7 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "policy": partial(ViaductCluster, isolated=True),
     "rules": partial(ViaductCluster, isolated=True, rules=1000),
     "xsk": AfXdpCluster,
-    "sockets": partial(AfXdpCluster, settings='underlay.hook = "xdp"\nhooks.pods = "xsk"'),
+    "sockets": partial(AfXdpCluster, settings='underlay.hook = "xdp"\nebpf.pods = "xsk"'),
     "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "big-tcp": partial(ViaductCluster, settings="underlay.big_tcp = true"),

@@ -110,7 +110,7 @@ def measure_default_mode() -> None:
     node.run("ip", "link", "add", "limited", "up", "type", "veth", "peer", "eth0", "netns", "idle-0")
     sandbox.run(*sandbox.inside("idle-0", "ip", "link", "set", "eth0", "up"))
     limited = ["--interface", "limited", "--address", "10.244.1.250", "--egress-rate", "1000000"]
-    sandbox.run(BINARIES / "viaduct", "port", "add", "--directory", node.disk / "run", *limited)
+    sandbox.run(BINARIES / "viaduct", "pod", "add", "--directory", node.disk / "run", *limited)
     print(f"One of them with a bandwidth limit: {resident_mb(node.agent.pid):.0f} MB")
 
 

@@ -62,7 +62,7 @@ impl ColdPods {
 
 #[test]
 fn a_fresh_connection_loses_no_segment() {
-    let cold = ColdPods::new(9, "count = 1\nmax_ports = 110");
+    let cold = ColdPods::new(9, "count = 1\nmax_pods = 110");
     let sizes = [10_000, 100_000, 1_000_000].into_iter().cycle();
     for ((from, to), size) in cold.here.iter().zip(&cold.there).zip(sizes) {
         from.tcp(to, &to.v4(), size);
@@ -80,7 +80,7 @@ fn a_fresh_connection_loses_no_segment() {
 /// one burst to a pod on another node, one from such a pod, and one between two local pods.
 #[test]
 fn udp_burst_between_idle_pods_loses_nothing() {
-    let cold = ColdPods::new(3, "count = 1\nmax_ports = 110");
+    let cold = ColdPods::new(3, "count = 1\nmax_pods = 110");
     let (here, there) = (&cold.here, &cold.there);
     for (from, to) in [
         (&here[0], &there[0]),
@@ -147,7 +147,7 @@ fn cold_transfers() {
         for bytes in [10_000, 100_000, 1_000_000] {
             // With one pod per node, rebuild the topology several times to get more samples.
             for _ in 0..if pods == 1 { 4 } else { 1 } {
-                let mut cold = ColdPods::new(pods, "count = 1\nmax_ports = 110");
+                let mut cold = ColdPods::new(pods, "count = 1\nmax_pods = 110");
                 let half = usize::from(pods).div_ceil(2);
                 measure(&cold, "workers", 0..half, bytes);
                 if pods > 1 {

@@ -14,7 +14,7 @@ const ALLOW_ALL: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
 
 /// Checks that each worker gets the same share of the packets of eight equally busy containers.
 fn assert_pods_are_spread(mode: TestAttachMode, count: usize) {
-    let workers = &format!("count = {count}\nmax_ports = 8\n{LONG_HEARTBEAT}");
+    let workers = &format!("count = {count}\nmax_pods = 8\n{LONG_HEARTBEAT}");
     let setup = AgentSetup {
         workers,
         hooks: Some(mode),

@@ -55,7 +55,7 @@ fn sender_counters(ports: &Ports, pod: &Pod) -> SenderCounters {
 fn add_pod(agent: &TestAgent, pod: &Pod) {
     let (interface, address) = (&pod.interface, pod.v4());
     let (ok, output) = agent.command(&format!(
-        "port add --interface {interface} --address {address}"
+        "pod add --interface {interface} --address {address}"
     ));
     assert!(ok, "{output}");
 }
@@ -77,7 +77,7 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
         hooks: Some(hooks),
         ..AgentSetup::default()
     };
-    let many = setup("count = 1\nmax_ports = 64");
+    let many = setup("count = 1\nmax_pods = 64");
     let ra = bed.agent_with(&a, &[&modest], &[(2, &vtep_mac(2))], &many);
     let one = setup("count = 1");
     let _rb = bed.agent_with(&b, &[&far], &[(1, &vtep_mac(1))], &one);

@@ -316,7 +316,7 @@ fn worker_with_only_pod_queues_survives_pod_churn() {
     let agent = &pair.agents[0];
     let app = pair.bed.pod_with_queues(&pair.nodes[0], "app", 3, 2);
     let add = format!(
-        "port add --interface veth-app --address {} --address {}",
+        "pod add --interface veth-app --address {} --address {}",
         app.v4(),
         app.v6()
     );
@@ -331,7 +331,7 @@ fn worker_with_only_pod_queues_survives_pod_churn() {
         wait_for("the worker to count the pings", || {
             agent.traffic("veth-app").rx_packets >= 6
         });
-        agent.assert_command("port del veth-app");
+        agent.assert_command("pod del veth-app");
         pair.nodes[0].namespace.run("ip link delete veth-app");
         app.plug(&pair.nodes[0]);
     }

@@ -32,7 +32,7 @@ fn have_grown(agent: &TestAgent) -> Vec<bool> {
 fn add_xsk_pod(agent: &TestAgent, pod: &Pod) -> (bool, String) {
     let (interface, address) = (&pod.interface, pod.v4());
     agent.command(&format!(
-        "port add --interface {interface} --address {address} --attach xsk"
+        "pod add --interface {interface} --address {address} --attach xsk"
     ))
 }
 

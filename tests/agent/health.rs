@@ -94,7 +94,7 @@ fn port_held_by_hung_worker_recovers() {
     let (web, app) = (bed.pod(&a, "web", 2), bed.pod(&a, "app", 3));
     let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     let add = format!(
-        "port add --interface veth-app --address {} --address {}",
+        "pod add --interface veth-app --address {} --address {}",
         app.v4(),
         app.v6()
     );
@@ -107,7 +107,7 @@ fn port_held_by_hung_worker_recovers() {
     let stuck = agent.stall_thread("worker-0");
     // Overflow the worker's message queue, so that some messages cannot be sent.
     for _ in 0..20 {
-        command("port del veth-app");
+        command("pod del veth-app");
         command(&add);
     }
     let port = agent.port("veth-app");

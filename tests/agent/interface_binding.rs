@@ -37,7 +37,7 @@ impl BindingRig {
 
     fn add(&self, pod: &Pod) {
         let (v4, v6) = (pod.v4(), pod.v6());
-        let words = format!("port add --interface veth-app --address {v4} --address {v6}");
+        let words = format!("pod add --interface veth-app --address {v4} --address {v6}");
         self.agent.assert_command(&words);
     }
 
@@ -134,7 +134,7 @@ fn other_interface_with_same_name_is_rejected() {
     rig.rename("veth-oth", "veth-app");
     rig.assert_rejected("after a start without the interface");
     // Apply the fix that `status` suggests.
-    rig.agent.assert_command("port del veth-app");
+    rig.agent.assert_command("pod del veth-app");
     rig.add(&rig.other);
     wait_for("the other pod", || rig.port().state == PortState::Up);
     wait_for("the other pod's route", || rig.host_reaches(&rig.other));
@@ -170,7 +170,7 @@ fn renamed_or_recreated_interface_is_found_again() {
 #[test]
 fn pod_binds_to_first_interface_that_appears() {
     let mut rig = BindingRig::new();
-    rig.agent.assert_command("port del veth-app");
+    rig.agent.assert_command("pod del veth-app");
     rig.rename("veth-app", "veth-own");
     rig.add(&rig.app);
     assert_eq!(rig.port().state, PortState::Down);

@@ -28,7 +28,7 @@ fn port_state(agent: &TestAgent, name: &str) -> Option<PortState> {
 }
 
 fn port_add_command(name: &str, address: &str) -> String {
-    format!("port add --interface veth-{name} --address {address}")
+    format!("pod add --interface veth-{name} --address {address}")
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
     }
     assert!(ra.traffic("veth-app").rx_packets >= 9, "by the worker");
     // Remove the pod, and add it again under another name.
-    let (ok, output) = ra.command("port del veth-app");
+    let (ok, output) = ra.command("pod del veth-app");
     assert!(ok, "{output}");
     assert_eq!(port_state(&ra, "veth-app"), None);
     assert!(!a.namespace.run("ip link show veth-app").contains("xdp"));
@@ -183,8 +183,8 @@ fn invalid_changes_are_rejected_without_effect() {
         ),
         (port_add_command("app", "nonsense"), "not an IP address"),
         (port_add_command("app\"\n[[x]]", "10.244.1.3"), ""),
-        ("port del veth-web".into(), "is in"),
-        ("port del nobody".into(), "there is no nobody"),
+        ("pod del veth-web".into(), "is in"),
+        ("pod del nobody".into(), "there is no nobody"),
         (
             format!("route add 10.244.2.0/24 --vtep 192.0.2.3 --vtep-mac {mac}"),
             "10.244.2.0/24",
@@ -276,7 +276,7 @@ fn churn(agent: &TestAgent, rounds: u32) {
                 "round {round}: {}",
                 agent.log()
             );
-            let (ok, output) = agent.command(&format!("port del {}", name(n)));
+            let (ok, output) = agent.command(&format!("pod del {}", name(n)));
             assert!(ok, "round {round}: {output}");
         }
     }
@@ -394,7 +394,7 @@ fn pods_and_routes_added_by_command_survive_restart() {
     wait_for("the late pod", || {
         port_state(&ra, "veth-gone") == Some(PortState::Up)
     });
-    let (ok, output) = ra.command("port del veth-gone");
+    let (ok, output) = ra.command("pod del veth-gone");
     assert!(ok, "{output}");
 
     // A damaged file is moved aside, and the copy in the kernel is used. Cleanup removes both.
@@ -452,7 +452,7 @@ fn conflicting_commands_are_rejected() {
         let (ok, output) = add("10.244.8.0/24", vtep, mac);
         assert!(!ok && output.contains(why), "{vtep} {mac}: {output}");
     }
-    let (ok, output) = agent.command("port add --interface veth-x --address 10.244.1.2");
+    let (ok, output) = agent.command("pod add --interface veth-x --address 10.244.1.2");
     assert!(
         !ok && output.contains("used in line") && output.contains(".toml"),
         "{output}"

@@ -205,7 +205,10 @@ fn receive_queues_without_a_worker_are_reported() {
     assert!(reason.is_some_and(|it| it.contains("1 of its 2 queues")));
     agent.stop();
     // The other queue's packets would be dropped.
-    agent.edit_config("[slow_path]", "[slow_path]\non_exit = 'fail-closed'");
+    agent.edit_config(
+        "[kernel_fallback]",
+        "[kernel_fallback]\non_exit = 'fail-closed'",
+    );
     agent.start();
     assert!(
         underlay_problem(&agent).contains("2 receive queues"),
@@ -419,7 +422,7 @@ fn commands_are_served_when_file_descriptors_run_out() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     let setup = AgentSetup {
-        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 64"),
+        workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 64"),
         // tc mode needs too few file descriptors for this test.
         hooks: Some(TestAttachMode::Xdp),
         ..AgentSetup::default()

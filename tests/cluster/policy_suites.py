@@ -8,7 +8,7 @@ import e2e
 # The settings of each mode. By default hooks carry settled flows and sockets translate services; the other mode has neither.
 MODES = {
     "default": [],
-    "kernel": ["hooks.settled=false", "kubernetes.services_at_connect=false"],
+    "kernel": ["ebpf.fast_path=false", "kubernetes.socket_lb=false"],
     "encryption": ['encryption.mode="required"'],
 }
 GROUPS = ("cluster-policy", "policy")

@@ -30,7 +30,7 @@ pub struct AgentSetup<'a> {
     /// Whether the agent attaches its tc programs as clsact filters, as it does on a kernel without
     /// tcx.
     pub clsact: bool,
-    /// Lines for the `[slow_path]` configuration table.
+    /// Lines for the `[kernel_fallback]` configuration table.
     pub slow_path: &'a str,
     /// Peers whose VTEP is an IPv6 address. All others use IPv4.
     pub over_v6: &'a [u8],
@@ -97,10 +97,10 @@ impl Testbed {
             (None, Some(name)) => format!("{}-{name}", self.id),
             (None, None) => format!("{}-{n}", self.id),
         };
-        let max_ports = if setup.workers.contains("max_ports") {
+        let max_ports = if setup.workers.contains("max_pods") {
             ""
         } else {
-            "max_ports = 16"
+            "max_pods = 16"
         };
         let [hook, hooks] = setup
             .hooks
@@ -113,8 +113,8 @@ impl Testbed {
             ""
         };
         let mut config = format!(
-            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{hook}\n{}\n[hooks]\n{in_tc}\n{hooks}\n[workers]\n{}\n{max_ports}\n\
-             [slow_path]\n{}\n[runtime]\ndirectory = \"{}\"\nbpffs = \"{BPFFS}/{}\"\n\
+            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{hook}\n{}\n[ebpf]\n{in_tc}\n{hooks}\n[workers]\n{}\n{max_ports}\n\
+             [kernel_fallback]\n{}\n[runtime]\ndirectory = \"{}\"\nbpffs = \"{BPFFS}/{}\"\n\
              [[networks]]\nname = \"default\"\nvni = 1\nvtep_mac = \"{}\"\n\
              pod_prefixes = [\"10.244.{n}.0/24\", \"fd00:10:244:{n}::/64\"]\n\
              cluster_prefixes = [\"10.244.0.0/16\", \"fd00:10:244::/48\"]\n{}\n",

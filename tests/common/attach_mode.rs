@@ -67,11 +67,11 @@ impl TestAttachMode {
         matches!(self, Self::Xdp | Self::XdpUnderlay | Self::AfXdp)
     }
 
-    /// Returns the configuration lines for `[underlay]` and for `[hooks]`.
+    /// Returns the configuration lines for `[underlay]` and for `[ebpf]`.
     pub const fn config_lines(self) -> [&'static str; 2] {
         match self {
             Self::Xdp => ["hook = \"xdp\"", "pods = \"xsk\""],
-            Self::Tc => ["hook = \"tc\"", "pods = \"tc\"\nsettled = false"],
+            Self::Tc => ["hook = \"tc\"", "pods = \"tc\"\nfast_path = false"],
             Self::FastPath => ["", ""],
             Self::AfXdp => ["", "[af_xdp]\nenabled = true"],
             Self::XskPods => ["", "pods = \"xsk\""],

@@ -147,7 +147,7 @@ impl TestAgent {
             .sum()
     }
 
-    /// Runs a CLI command, such as `port add ...`, against this agent. Returns whether the command
+    /// Runs a CLI command, such as `pod add ...`, against this agent. Returns whether the command
     /// succeeded, and the command's stdout and stderr.
     pub fn command(&self, args: &str) -> (bool, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct"));

@@ -40,22 +40,22 @@ pub struct CertSubject {
 impl TestCa {
     pub fn new(bed: &Testbed, name: &str) -> Self {
         let key = bed.directory.path().join(name).display().to_string();
-        let public = viaduct_ok(&["authority", "new", &key]);
-        let (succeeded, _) = viaduct(&["authority", "new", &key]);
+        let public = viaduct_ok(&["ca", "new", &key]);
+        let (succeeded, _) = viaduct(&["ca", "new", &key]);
         assert!(!succeeded, "a key never replaces another");
         Self { key, public }
     }
 
     /// Returns the `[gossip]` table of a node that trusts this CA and has one seed peer.
     pub fn gossip_table(&self, bed: &Testbed, peer: u8) -> String {
-        let trust = format!("trust = \"authority\"\nauthority = \"{}\"", self.public);
+        let trust = format!("trust = \"ca\"\nca_public_key = \"{}\"", self.public);
         bed.gossip_with_trust(peer, &trust)
     }
 
     /// Returns the `[gossip]` configuration table for a node that has no seed peers. The node holds
     /// the CA key and signs its own certificate.
     pub fn self_signing_table(&self, bed: &Testbed) -> String {
-        let trust = format!("trust = \"authority\"\nauthority_key = \"{}\"", self.key);
+        let trust = format!("trust = \"ca\"\nca_key_file = \"{}\"", self.key);
         let table = bed.gossip_with_trust(0, &trust);
         let lines = table.lines().filter(|line| !line.starts_with("peers"));
         lines.flat_map(|line| [line, "\n"]).collect()
@@ -64,7 +64,7 @@ impl TestCa {
     /// Signs and returns a node's certificate. `options` holds extra arguments, such as `--prefix`
     /// and `--address`.
     pub fn sign(&self, node: &CertSubject, options: &[&str]) -> String {
-        let mut words = vec!["authority", "sign", "--key", &self.key];
+        let mut words = vec!["ca", "sign", "--key", &self.key];
         words.extend(["--cluster", CLUSTER.0]);
         words.extend(options);
         words.extend([&node.name[..], &node.key]);
@@ -87,8 +87,8 @@ impl Testbed {
     /// default `trust` line.
     pub fn gossip_with_trust(&self, peer: u8, trust: &str) -> String {
         let table = self.gossip(peer, CLUSTER);
-        assert!(table.contains("trust = \"first-sight\""));
-        table.replace("trust = \"first-sight\"", trust)
+        assert!(table.contains("trust = \"tofu\""));
+        table.replace("trust = \"tofu\"", trust)
     }
 
     /// Returns the name and public key of a node whose agent has not started yet.

@@ -107,7 +107,7 @@ def policy_holds():
     """Whether the network policy is there before its pod is, as in a cluster."""
     place = WORLD["places"]["closed-1"]
     router = WORLD["places"][place["daemon"]]
-    said = subprocess.run(inside(router, ["ports", "--json"]), check=True, capture_output=True).stdout
+    said = subprocess.run(inside(router, ["interfaces", "--json"]), check=True, capture_output=True).stdout
     return any(it["state"] == "kernel" and place["addresses"][0] in it.get("addresses", []) for it in json.loads(said)["ports"])
 
 

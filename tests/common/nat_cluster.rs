@@ -9,7 +9,7 @@ use super::{AgentSetup, Namespace, Node, Pod, Topology, TopologyBuilder, wait_fo
 /// The first node's addresses.
 pub const NODE: [&str; 2] = ["192.0.2.1", "fd00:99::1"];
 /// The keys that turn Services on, with DNAT for all clients.
-pub const SERVICES: &str = "services = true\nservices_at_connect = false\n";
+pub const SERVICES: &str = "services = true\nsocket_lb = false\n";
 
 impl Topology<3> {
     /// Starts two nodes with [`PODS`] and the NodePort Service `shop/web`. The second pod is the

@@ -64,7 +64,7 @@ impl TestAgent {
         format!("{:?}", self.status().problems)
     }
 
-    /// Returns the row for `name` in the output of `viaduct ports`. `name` is either `underlay` or
+    /// Returns the row for `name` in the output of `viaduct interfaces`. `name` is either `underlay` or
     /// the name of a pod interface. For packet and byte counts, see [`traffic`](Self::traffic).
     pub fn port(&self, name: &str) -> Port {
         let mut ports = self.ports().ports.into_iter();

@@ -21,7 +21,12 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 fn text(name: &str) -> String {
-    fs::read_to_string(fixture(name)).expect(name)
+    let text = fs::read_to_string(fixture(name)).expect(name);
+    if name.starts_with("config/") {
+        super::config::convert(&text)
+    } else {
+        text
+    }
 }
 
 fn binary(name: &str) -> Vec<u8> {
@@ -86,7 +91,9 @@ fn example_configurations_keep_their_meaning() {
     };
     let load = |path: &Path| Config::load(path, &defaults).unwrap_or_else(|it| panic!("{it}"));
     for letter in ['a', 'b', 'c'] {
-        let config = load(&fixture(&format!("config/node-{letter}.toml")));
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(&file, text(&format!("config/node-{letter}.toml"))).expect("written");
+        let config = load(file.path());
         assert_eq!(config.node.name, format!("demo-{letter}"));
         let gossip = config.gossip.expect("[gossip]");
         assert_eq!((gossip.port, gossip.port_is_default), (7950, true));

@@ -167,7 +167,7 @@ pub(super) fn replay(release: &Release) {
     }
     agent.start();
     // The node advertises the address of a moved pod. The reply also shows that gossip runs.
-    agent.query("port add --interface veth-moved --network storage --address 10.245.2.7 --moved");
+    agent.query("pod add --interface veth-moved --network storage --address 10.245.2.7 --moved");
     let received = datagrams(release, DATAGRAMS)
         .into_iter()
         .filter(|it| it.to_node_a);

@@ -22,7 +22,7 @@ pub(super) fn identities(release: &Release) {
     let prefixes = |all: &[&str]| -> Option<Vec<IpNet>> {
         Some(all.iter().map(|it| it.parse().expect("a prefix")).collect())
     };
-    // The arguments of `viaduct authority sign` in record.py. node-b signed for itself.
+    // The arguments of `viaduct ca sign` in record.py. node-b signed for itself.
     let limits = (
         prefixes(&["10.244.1.0/24", "fd00:10:244:1::/64", "10.245.1.0/24"]),
         prefixes(&["192.0.2.1/32", "fd00:99::1/128"]),

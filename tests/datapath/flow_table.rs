@@ -1,5 +1,5 @@
 //! Tests the flow table (`router/bpf/flow/flow_table.h`): clashing ports, a full table, expiry, and
-//! upgrades from the releases without it.
+//! restarts.
 
 mod capacity;
 
@@ -38,7 +38,7 @@ impl Cluster {
 
     fn start_with(program: Option<&str>, environment: &[(&str, &str)]) -> Self {
         let setup = AgentSetup {
-            more: "services = true\npolicies = true\nservices_at_connect = false",
+            more: "services = true\npolicies = true\nsocket_lb = false",
             hooks: Some(TestAttachMode::FastPath),
             program,
             environment,
@@ -315,7 +315,7 @@ fn a_revoked_client_cannot_turn_its_connection_around() {
 }
 
 /// Restarts the agents as each of `programs` in turn. `None` is this build.
-fn idle_flows_survive(programs: &[Option<&str>], while_stopped: impl Fn(PathBuf)) {
+fn idle_flows_survive(programs: &[Option<&str>]) {
     let mut cluster = Cluster::start(programs[0]);
     cluster.isolate();
     let mut pairs = Vec::new();
@@ -325,11 +325,8 @@ fn idle_flows_survive(programs: &[Option<&str>], while_stopped: impl Fn(PathBuf)
         }
         let listeners = cluster.targets().map(|(pod, [own, _])| listen(pod, own));
         let _listeners: Vec<_> = listeners.collect();
-        for node in [1, 2] {
-            let table = cluster.table_pin(node);
-            let agent = &mut cluster.0.agents[usize::from(node) - 1];
+        for agent in &mut cluster.0.agents {
             agent.stop();
-            while_stopped(table);
             agent.program = program.map(Into::into);
             agent.start();
         }
@@ -337,27 +334,43 @@ fn idle_flows_survive(programs: &[Option<&str>], while_stopped: impl Fn(PathBuf)
     }
 }
 
-/// Without its table, the agent takes the attached programs for those of an earlier release.
 #[test]
-fn an_agent_without_the_table_imports_the_open_connections() {
-    idle_flows_survive(&[None; 2], |table| {
-        fs::remove_file(&table).unwrap();
-        let released: Value = decode(include_str!("../compat/3883fc4f/pinned-maps.json"));
-        for (name, layout) in released.as_object().unwrap() {
-            // Only the clients' node has DNATed flows.
-            if table.with_file_name(name).exists() {
-                let map = bpftool("show", &table.with_file_name(name));
-                for (field, value) in layout.as_object().unwrap() {
-                    assert_eq!(map[field], *value, "{field} of {name}");
-                }
-            }
-        }
+fn idle_flows_survive_a_restart() {
+    idle_flows_survive(&[None; 2]);
+}
+
+/// Imitates the pins and the conntrack entry that release 0.3.0 leaves when it exits.
+#[test]
+fn a_start_removes_the_connections_that_a_release_has_exported() {
+    let mut cluster = Cluster::start(None);
+    cluster.isolate();
+    let [client, _, near, _] = &cluster.0.pods;
+    let to = socket_address(&near.v4(), PORT);
+    let pair = Pair::open(Tcp, (client, 10_000), (near, to), to);
+    let flow = format!("-p tcp -s {} -d {}", client.v4(), near.v4());
+    cluster.0.agents[0].stop();
+    let table = cluster.table_pin(1);
+    let pins = ["translated_tcp", "nodeport_conns"];
+    let pins = pins.map(|map| table.with_file_name(format!("hooks-map-{map}-1")));
+    for pin in &pins {
+        fs::hard_link(&table, pin).unwrap();
+    }
+    if !cluster.is_in_conntrack(10_000) {
+        cluster.0.nodes[0].namespace.run(&format!(
+            "conntrack -I {flow} --sport 10000 --dport {PORT} --state ESTABLISHED -u SEEN_REPLY -t 86400"
+        ));
+    }
+    assert!(cluster.is_in_conntrack(10_000));
+    cluster.0.agents[0].start();
+    wait_for("the exported state to go", || {
+        !cluster.is_in_conntrack(10_000) && !pins.iter().any(|it| it.exists())
     });
+    pair.check();
 }
 
 #[test]
 #[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn idle_flows_survive_upgrades_and_a_rollback() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
-    idle_flows_survive(&[Some(&released), None, Some(&released), None], drop);
+    idle_flows_survive(&[Some(&released), None, Some(&released), None]);
 }

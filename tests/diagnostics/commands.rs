@@ -141,7 +141,7 @@ fn problems_include_a_remedy() {
     await_remedy("pod", "ip link set veth-web up");
     host.run("ip link set eth0 down");
     await_remedy("underlay", "ip link set eth0 up");
-    for command in ["ports", "routes"] {
+    for command in ["interfaces", "routes"] {
         let (_, text) = agent.command(command);
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
@@ -174,7 +174,7 @@ fn missing_agent_error_lists_available_agents() {
     );
     assert_no_agent("routes --node a", &none, &["no such directory"]);
     assert_no_agent(
-        "ports",
+        "interfaces",
         &directory,
         &["no control socket found", "--directory"],
     );
@@ -184,11 +184,11 @@ fn missing_agent_error_lists_available_agents() {
     drop(UnixListener::bind(directory.join("dead.sock")).expect("a socket"));
     for words in [
         "status",
-        "ports",
+        "interfaces",
         "routes",
         "drops",
         "forget x",
-        "port del x",
+        "pod del x",
     ] {
         let words = format!("{words} --node typo");
         assert_no_agent(&words, &directory, &["typo.sock", &name, "dead"]);
@@ -198,7 +198,7 @@ fn missing_agent_error_lists_available_agents() {
     assert_eq!(code, Some(0), "the one that lives needs no --node: {text}");
     // The agent waits for a pod whose interface does not exist yet, and the command reports that.
     let (code, text) = run_cli(cli(
-        "port add --interface nope --address 10.244.1.9",
+        "pod add --interface nope --address 10.244.1.9",
         &directory,
     ));
     assert_eq!(code, Some(0), "{text}");
@@ -208,12 +208,12 @@ fn missing_agent_error_lists_available_agents() {
     );
     assert!(text.contains("does not exist"), "{text}");
     assert_eq!(
-        run_cli(cli("port del nope", &directory)),
+        run_cli(cli("pod del nope", &directory)),
         (Some(0), "done\n".to_owned())
     );
     // Rejected and unknown commands have other exit codes than a missing agent.
     assert_eq!(run_cli(cli("forget nobody", &directory)).0, Some(1));
-    assert_eq!(run_cli(cli("port del nobody", &directory)).0, Some(1));
+    assert_eq!(run_cli(cli("pod del nobody", &directory)).0, Some(1));
     assert_eq!(run_cli(cli("status --node a/b", &directory)).0, Some(1));
     assert_eq!(run_cli(cli("stats", &directory)).0, Some(2));
     agent.kill();
@@ -250,7 +250,13 @@ fn closed_stdout_is_not_an_error() {
             "{command:?}"
         );
     };
-    let queries = ["status", "ports", "routes", "drops", "routes 10.244.2.1"];
+    let queries = [
+        "status",
+        "interfaces",
+        "routes",
+        "drops",
+        "routes 10.244.2.1",
+    ];
     for words in queries {
         without_reader(cli(words, &directory), 0);
         without_reader(cli(&format!("{words} --json"), &directory), 0);

@@ -258,11 +258,11 @@ fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent;
     });
     let authority = bed.directory.path().join("authority.key");
     let mut new_key = Command::new(env!("CARGO_BIN_EXE_viaduct"));
-    run_ok(new_key.args(["authority", "new"]).arg(&authority));
+    run_ok(new_key.args(["ca", "new"]).arg(&authority));
     let third = format!(
-        "{}authority_key = '{}'\n[metrics]\nlisten = ['127.0.0.1']\n\
+        "{}ca_key_file = '{}'\n[metrics]\nlisten = ['127.0.0.1']\n\
          [kubernetes]\nkubeconfig = '{}'\nstate = '{}'\n",
-        bed.gossip(1, CLUSTER).replace("first-sight", "authority"),
+        bed.gossip(1, CLUSTER).replace("tofu", "ca"),
         authority.display(),
         write(bed, "kubeconfig", &kubeconfig.to_string()).display(),
         bed.directory.path().display(),

@@ -71,7 +71,7 @@ fn moved_pod_is_reachable_on_its_new_node() {
     nodes[0].namespace.run("ip link del veth-mov");
     mover.plug(&nodes[1]);
     let add = format!(
-        "port add --interface veth-mov --moved --address {} --address {}",
+        "pod add --interface veth-mov --moved --address {} --address {}",
         mover.v4(),
         mover.v6()
     );
@@ -126,7 +126,7 @@ fn moved_pod_is_reachable_on_its_new_node() {
 
     // Move the pod back.
     nodes[1].namespace.run("ip link del veth-mov");
-    others[0].assert_command("port del veth-mov");
+    others[0].assert_command("pod del veth-mov");
     mover.plug(&nodes[0]);
     first.reload(|text| text.replace(&delegations, &pod));
     others[1].await_routes(&[1, 2]);

@@ -167,7 +167,7 @@ impl LyingNodeRig {
             // Members may have addresses of both families.
             LiarTrust::FirstSight => bed.gossip_with_trust(
                 1,
-                "trust = \"first-sight\"\nallowed_addresses = [\"fd00:99::/64\"]",
+                "trust = \"tofu\"\nallowed_addresses = [\"fd00:99::/64\"]",
             ),
             LiarTrust::Certified => {
                 for (n, node) in (1..).zip(&nodes[..2]) {

@@ -69,10 +69,10 @@ fn updates_proceed_while_nft_listing_blocks() {
     for _ in 0..5 {
         let (interface, address) = (&app.interface, app.v4());
         assert_success(agent.command(&format!(
-            "port add --interface {interface} --address {address}"
+            "pod add --interface {interface} --address {address}"
         )));
         assert_eq!(node.namespace.ping(&address, 1, 56), 1, "by the kernel");
-        assert_success(agent.command(&format!("port del {interface}")));
+        assert_success(agent.command(&format!("pod del {interface}")));
     }
     // A route to a new node also reaches the kernel while the listing is blocked.
     assert_success(agent.command(&format!(
@@ -128,7 +128,7 @@ fn pod_and_node_changes_update_only_set_elements() {
     let before = outline();
     let (interface, address) = (&app.interface, app.v4());
     assert_success(agent.command(&format!(
-        "port add --interface {interface} --address {address}"
+        "pod add --interface {interface} --address {address}"
     )));
     for n in 10..60 {
         assert_success(agent.command(&format!(

@@ -70,7 +70,10 @@ fn only_pod_traffic_passes_a_drop_policy() {
     let has_rule = || IPTABLES.map(|it| !forward_rules(&host, it).is_empty());
     agent.stop();
     assert!(connects(&app, OUTSIDE[0], 8080), "without the agent");
-    agent.edit_config("[slow_path]", "[slow_path]\naccept_forward = false");
+    agent.edit_config(
+        "[kernel_fallback]",
+        "[kernel_fallback]\naccept_forward = false",
+    );
     agent.start();
     assert_eq!(has_rule(), [false; 2]);
     wait_for("the problem", || {

@@ -51,7 +51,7 @@ impl Site {
         bed.manifest("cluster.yaml", &objects.concat());
         let more = format!(
             "[kubernetes]\nmanifests = \"{}\"\n\
-             services = true\nservices_at_connect = false\npolicies = true\n",
+             services = true\nsocket_lb = false\npolicies = true\n",
             bed.manifests().display()
         );
         let setup = AgentSetup {
@@ -360,7 +360,7 @@ fn unusual_interface_names_are_matched_exactly() {
         host.run(&format!("ip link set {} name {name} up", pod.interface));
     }
     let (name, address) = (names[0], added.v4());
-    agent.assert_command(&format!("port add --interface {name} --address {address}"));
+    agent.assert_command(&format!("pod add --interface {name} --address {address}"));
     wait_for("the new names in the table", || {
         let table = host.run("nft list table inet viaduct");
         table.matches(" : jump pods").count() == names.len() && !table.contains("veth-p")

@@ -31,7 +31,7 @@ impl OverlapRig {
     /// The subcommand is either `check`, or a `run` that is expected to exit.
     fn run_viaduct(&self, subcommand: &str, cluster: &str) -> Output {
         let config = format!(
-            "[node]\nname = \"x\"\n[underlay]\ninterface = \"eth0\"\n[workers]\nmax_ports = 4\n\
+            "[node]\nname = \"x\"\n[underlay]\ninterface = \"eth0\"\n[workers]\nmax_pods = 4\n\
              [runtime]\ndirectory = \"{}\"\nbpffs = \"{}\"\n\
              [[networks]]\nname = \"default\"\nvni = 1\nvtep_mac = \"{}\"\n\
              pod_prefixes = [\"10.244.1.0/24\"]\ncluster_prefixes = [{cluster}]\n",

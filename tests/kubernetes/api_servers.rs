@@ -355,7 +355,7 @@ fn unknown_pods_setting_governs_unreported_pods() {
     let web = bed.pod(&node, "web", 2);
     let directory = bed.directory.path().to_owned();
     let more = local_api_config(&directory)
-        + "policies = true\n[containers]\npod_timeout_s = 0\nunknown_pods = \"closed\"\n";
+        + "policies = true\n[containers]\npod_timeout_s = 0\nunknown_pods = \"deny\"\n";
     let _server = api_server(&node.namespace, &bed.node_name(1), "");
     let setup = AgentSetup {
         more: &more,
@@ -371,12 +371,12 @@ fn unknown_pods_setting_governs_unreported_pods() {
         runtime.call("ADD", &container)
     };
     let closed = addresses(&start("closed").ok());
-    agent.reload(|text| text.replace("\"closed\"", "\"open\""));
+    agent.reload(|text| text.replace("\"deny\"", "\"allow\""));
     let open = addresses(&start("open").ok());
     wait_for("a pod without policies", || {
         web.namespace.ping(&open[0], 1, 56) == 1
     });
-    agent.reload(|text| text.replace("\"open\"", "\"refused\""));
+    agent.reload(|text| text.replace("\"allow\"", "\"fail\""));
     let (code, message) = start("refused").failed();
     assert!(
         code == 11 && message.contains("have not reported"),

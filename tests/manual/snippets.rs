@@ -25,7 +25,7 @@ const MINIMAL: [(&str, &str); 4] = [
 /// set in turn.
 const PREREQUISITES: [&[(&str, &str)]; 4] = [
     &[],
-    &[("[gossip]", "trust = 'first-sight'")],
+    &[("[gossip]", "trust = 'tofu'")],
     &[("[kubernetes]", "services = true")],
     &[
         ("[kubernetes]", "services = true"),

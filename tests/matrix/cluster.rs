@@ -62,12 +62,12 @@ impl Combination {
             },
             more: match self.services() {
                 Services::KubeProxy => "policies = true",
-                Services::Dnat => "services = true\nservices_at_connect = false",
+                Services::Dnat => "services = true\nsocket_lb = false",
                 Services::SocketLb => "services = true",
                 Services::FastNodePorts => "services = true\nfast_node_ports = true",
                 Services::Dsr => "services = true\nforwarding = 'dsr'",
             },
-            workers: "count = 1\nmax_ports = 4",
+            workers: "count = 1\nmax_pods = 4",
             ..AgentSetup::default()
         }
     }

@@ -122,7 +122,7 @@ fn only_the_listed_pairs_are_rejected() {
             ""
         };
         let config = format!(
-            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{hook}\n{}\n[hooks]\n{hooks}\n\
+            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{hook}\n{}\n[ebpf]\n{hooks}\n\
              [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
              cluster_prefixes = ['10.244.0.0/16']\n{encryption}\n\
              [kubernetes]\nmanifests = '{}'\n{}\n",

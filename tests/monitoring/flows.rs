@@ -138,7 +138,7 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     shop.bed
         .manifest("policy.yaml", &policy("one", "db", "far"));
     wait_for("the policy to be enforced", || {
-        let (_, output) = agent.command("ports");
+        let (_, output) = agent.command("interfaces");
         output.contains("a network policy selects")
     });
     wait_for("the other pod to be allowed", || {
@@ -146,14 +146,14 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     });
     assert!(probe_addresses(&web.namespace, &db.v4(), 8080).is_none());
     assert!(probe_addresses(&web.namespace, &far.v4(), 8080).is_some());
-    let filters = "--verdict refused --namespace shop";
+    let filters = "--verdict denied --namespace shop";
     let denied = agent.one_flow("tcp", filters, |_| true);
     assert_eq!(denied.from.pod.as_deref(), Some("shop/veth-web"));
     assert_eq!(denied.to.pod.as_deref(), Some("shop/veth-db"));
     assert_eq!(denied.policies, ["shop/one"]);
     assert_eq!(denied.datapath, Datapath::Kernel);
     agent.one_flow("tcp", "--pod veth-web --peer veth-far", |_| true);
-    let filters = "--pod shop/veth-db --peer veth-far --verdict carried";
+    let filters = "--pod shop/veth-db --peer veth-far --verdict forwarded";
     wait_for("a fast-path flow that names its policy", || {
         probe_addresses(&far.namespace, &db.v4(), 8080);
         agent.flows(filters).iter().any(|it| {
@@ -226,7 +226,7 @@ fn unknown_filter_names_are_reported() {
         &format!("--peer {other}"),
     ] {
         // No flow has this verdict.
-        let (ok, output) = agent.command(&format!("flows {known} --verdict refused"));
+        let (ok, output) = agent.command(&format!("flows {known} --verdict denied"));
         assert!(ok && output.ends_with("5 minutes\n"), "{known}: {output}");
     }
     for command in ["flows", "trace"] {

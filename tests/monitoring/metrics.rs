@@ -63,7 +63,7 @@ const COUNTERS: [(&str, &str, Counter); 4] = [
     ("transmit", "bytes", |it| it.tx_bytes),
 ];
 
-/// Sums one counter of `viaduct ports` over all pods if `is_pod` is true, and otherwise reads it
+/// Sums one counter of `viaduct interfaces` over all pods if `is_pod` is true, and otherwise reads it
 /// for the underlay. Returns the totals as `[fast path, workers]`.
 fn port_totals(ports: &Ports, counter: Counter, is_pod: bool) -> [u64; 2] {
     let ports = ports.ports.iter();
@@ -75,7 +75,7 @@ fn port_totals(ports: &Ports, counter: Counter, is_pod: bool) -> [u64; 2] {
     sums
 }
 
-/// Returns whether the packet and byte metrics equal the counters of `viaduct ports`, for each
+/// Returns whether the packet and byte metrics equal the counters of `viaduct interfaces`, for each
 /// direction and datapath.
 fn metrics_match_ports(node: &Namespace, agent: &TestAgent) -> bool {
     let (scraped, ports) = (scrape(node), agent.ports());
@@ -173,7 +173,7 @@ fn counters_survive_pod_removal_and_names_are_escaped() {
         assert!(ok, "{output}");
     };
     let (v4, v6) = (app.v4(), app.v6());
-    let add = format!("port add --interface veth-app --name a\"b\\c --address {v4} --address {v6}");
+    let add = format!("pod add --interface veth-app --name a\"b\\c --address {v4} --address {v6}");
     let all = ["viaduct_packets_total", "port=\"pods\""];
     let own = ["viaduct_pod_packets_total", "pod=\"a\\\"b\\\\c\""];
     let mut before = [0, 0];
@@ -191,7 +191,7 @@ fn counters_survive_pod_removal_and_names_are_escaped() {
             }
             has_more
         });
-        command("port del a\"b\\c");
+        command("pod del a\"b\\c");
         wait_for("the same counts", || {
             metrics_match_ports(&a.namespace, &agent)
         });

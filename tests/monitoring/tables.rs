@@ -45,7 +45,7 @@ fn full_flow_tables_name_the_pod_that_fills_them() {
     agent.stop();
     let sysctl = "/proc/sys/net/netfilter/nf_conntrack_max";
     agent.mount(&format!("mount -o bind,ro {} {sysctl}", max.display()));
-    agent.edit_config("[hooks]\n", "[hooks]\nmax_flows = 1024\n");
+    agent.edit_config("[ebpf]\n", "[ebpf]\nmax_flows = 1024\n");
     agent.start();
     await_ready(&agent.namespace);
     assert_eq!(gauge(agent, "capacity", "flow_table"), Some(1024));

@@ -78,7 +78,7 @@ fn pods_send_and_receive_at_their_rates() {
     let _rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
     for (pod, limit) in [(&sends, "egress"), (&receives, "ingress")] {
         let (ok, output) = ra.command(&format!(
-            "port add --interface {} --address {} --address {} --{limit}-rate 20000000",
+            "pod add --interface {} --address {} --address {} --{limit}-rate 20000000",
             pod.interface,
             pod.v4(),
             pod.v6(),
@@ -113,7 +113,7 @@ fn removing_limited_pod_flushes_queued_packets() {
     let ra = agent_without_fallback(&bed, &a, &[&web]);
     let rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
     let (ok, output) = ra.command(&format!(
-        "port add --interface {} --address {} --egress-rate 1000000",
+        "pod add --interface {} --address {} --egress-rate 1000000",
         web.interface,
         web.v4(),
     ));
@@ -123,7 +123,7 @@ fn removing_limited_pod_flushes_queued_packets() {
     common::wait_for("the queue to be full", || {
         ra.port(&web.interface).kernel_drops > Some(1000)
     });
-    let (ok, output) = ra.command(&format!("port del {}", web.interface));
+    let (ok, output) = ra.command(&format!("pod del {}", web.interface));
     assert!(ok, "{output}");
     drop(flood);
     assert_eq!(ra.dropped("rate-from-pod"), 0, "{:?}", ra.drops());
@@ -400,7 +400,7 @@ fn workers_and_qdiscs_share_one_rate() {
     for (pod, limits) in [(&slow, &*limits), (&free, "")] {
         let (interface, address) = (&pod.interface, pod.v4());
         agent.assert_command(
-            format!("port add --interface {interface} --address {address} {limits}").trim(),
+            format!("pod add --interface {interface} --address {address} {limits}").trim(),
         );
     }
     for args in ["--omit 3", "--omit 3 --reverse"] {

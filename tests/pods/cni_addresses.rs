@@ -21,7 +21,7 @@ fn with_network(
          cluster_prefixes = [\"10.99.0.0/16\", \"fd00:99:1::/48\"]\n"
     );
     let workers =
-        format!("{LONG_HEARTBEAT}\nmax_ports = 16\n[containers]\ncool_down_s = {cool_down}");
+        format!("{LONG_HEARTBEAT}\nmax_pods = 16\n[containers]\ncool_down_s = {cool_down}");
     let setup = AgentSetup {
         workers: &workers,
         more: &more,

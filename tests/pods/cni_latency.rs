@@ -39,7 +39,7 @@ fn add_latency() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let setup = AgentSetup {
-        workers: "count = 1\nmax_ports = 110\n[containers]\ncool_down_s = 0",
+        workers: "count = 1\nmax_pods = 110\n[containers]\ncool_down_s = 0",
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[], &[(2, &vtep_mac(2))], &setup);

@@ -163,7 +163,7 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
     let mut bed = Testbed::new();
     // 10.244.1.2 to .6.
     let setup = AgentSetup {
-        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 16\n[containers]\ncool_down_s = 3600"),
+        workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 16\n[containers]\ncool_down_s = 3600"),
         ..AgentSetup::default()
     };
     let (node, agent) = one_agent_with(&mut bed, &setup);
@@ -219,7 +219,7 @@ fn gc_keeps_valid_attachments_and_status_reports_readiness() {
 fn fifty_concurrent_adds_and_dels_succeed() {
     let mut bed = Testbed::new();
     let setup = AgentSetup {
-        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 64"),
+        workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 64"),
         ..AgentSetup::default()
     };
     let (node, mut agent) = one_agent_with(&mut bed, &setup);
@@ -291,7 +291,7 @@ fn checkpoint_write_failure_fails_add_but_not_del() {
 fn container_churn_leaks_nothing() {
     let mut bed = Testbed::new();
     let setup = AgentSetup {
-        workers: &format!("{LONG_HEARTBEAT}\nmax_ports = 16\n[containers]\ncool_down_s = 0"),
+        workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 16\n[containers]\ncool_down_s = 0"),
         ..AgentSetup::default()
     };
     let (node, agent) = one_agent_with(&mut bed, &setup);

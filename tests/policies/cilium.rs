@@ -485,7 +485,7 @@ fn snat_works_on_a_node_without_pods_and_never_uses_a_pods_address() {
     }
     let _pod = cluster.bed.pod(&cluster.nodes[1], "odd", 9);
     let agent = &cluster.agents[1];
-    let (_, output) = agent.command("port add --interface veth-odd --address 10.244.2.1");
+    let (_, output) = agent.command("pod add --interface veth-odd --address 10.244.2.1");
     wait_for(&output, || {
         agent.problems_text().contains("a pod has 10.244.2.1")
     });

@@ -117,7 +117,7 @@ fn isolated_pod_is_reachable_only_from_its_host() {
     }
     assert!(reaches(&a.namespace, db), "its own host does not reach it");
     assert!(reaches(&web.namespace, far), "other pods are not isolated");
-    let (_, ports) = cluster.agents[0].command("ports");
+    let (_, ports) = cluster.agents[0].command("interfaces");
     assert!(ports.contains("a network policy selects"), "{ports}");
     cluster.remove_policy();
     assert!(

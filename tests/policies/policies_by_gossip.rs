@@ -89,15 +89,15 @@ impl GossipPolicyCluster {
         fs::rename(new, file).expect("a file");
     }
 
-    /// Adds a pod with `viaduct port add`, appending `args` to the command.
+    /// Adds a pod with `viaduct pod add`, appending `args` to the command.
     fn add_pod(&self, pod: &Pod, args: &str) {
         let (interface, v4, v6) = (&pod.interface, pod.v4(), pod.v6());
-        let add = format!("port add --interface {interface} --address {v4} --address {v6} {args}");
+        let add = format!("pod add --interface {interface} --address {v4} --address {v6} {args}");
         self.agent_of(pod).assert_command(&add);
     }
 
     fn remove_pod(&self, pod: &Pod) {
-        let del = format!("port del {}", pod.interface);
+        let del = format!("pod del {}", pod.interface);
         self.agent_of(pod).assert_command(&del);
     }
 

@@ -357,7 +357,7 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
 
     shop.bed.manifest("policy.yaml", FROM_SECOND_NODE);
     wait_for("the datapath and flows to deny the same sources", || {
-        delivered() == allowed && udp_sources(agent, "--verdict refused") == denied
+        delivered() == allowed && udp_sources(agent, "--verdict denied") == denied
     });
     for from in &all {
         let passes = allowed.contains(from);

@@ -44,7 +44,7 @@ fn a_node_full_of_pods_starts_under_a_policy_and_none_is_open_before() {
          spec: {podSelector: {matchLabels: {app: new}}, policyTypes: [Ingress]}\n",
     );
     let setup = AgentSetup {
-        workers: "max_ports = 128",
+        workers: "max_pods = 128",
         more: "policies = true\n",
         ..AgentSetup::default()
     };
@@ -148,7 +148,7 @@ fn verdicts_are_the_same_on_every_datapath() {
     here.await_routes(&[2]);
     assert_verdicts("with its successor");
     for agent in [&mut *here, &mut *there] {
-        agent.edit_config("[hooks]\n", "[hooks]\nsettled = false\n");
+        agent.edit_config("[ebpf]\n", "[ebpf]\nfast_path = false\n");
         agent.edit_config("[workers]", &format!("[workers]\n{LONG_HEARTBEAT}"));
         agent.stop();
         agent.start();

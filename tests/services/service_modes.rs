@@ -113,7 +113,7 @@ fn programs_observe_the_same_with_and_without_socket_load_balancing() {
     bed.manifest("nodes.yaml", &objects.join("---\n"));
     write_service(&bed, &[(&old, READY)]);
     let _backends = [start_backend(&old, "old"), start_backend(&new, "new")];
-    let nat_only = "services = true\nservices_at_connect = false\n";
+    let nat_only = "services = true\nsocket_lb = false\n";
     let mut agents = [
         bed.service_agent(&nodes[0], &[&old]),
         bed.service_agent_with(&nodes[1], &[&new], nat_only),

@@ -392,7 +392,7 @@ fn backends_see_the_containers_own_address() {
 
     let [a, _] = &cluster.nodes;
     let [app, near, _] = &cluster.pods;
-    let more = "services = true\nservices_at_connect = false\n";
+    let more = "services = true\nsocket_lb = false\n";
     let agent = cluster.bed.service_agent_with(a, &[app, near], more);
     agent.await_routes(&[2]);
     assert_source_preserved();

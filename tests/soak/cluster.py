@@ -25,7 +25,7 @@ KUBECONFIG = {
 CONFIGURATION = """
 node.name = "{name}"
 underlay.interface = "eth0"
-workers = {{ count = 1, max_ports = 16 }}
+workers = {{ count = 1, max_pods = 16 }}
 runtime.directory = "{disk}/run"
 kubernetes = {{ kubeconfig = "{run}/kubeconfig", state = "{disk}/state", services = true, forwarding = "{forwarding}" }}
 dns.upstreams = ["{gateway}"]

@@ -87,7 +87,7 @@ impl InstalledNode {
     fn start(&self, bed: &Testbed) -> Process {
         let (n, directory) = (self.node.n, self.directory.display());
         let config = format!(
-            "[node]\nname = '{}'\n[underlay]\nselect = 'node-ip'\n[workers]\nmax_ports = 16\n\
+            "[node]\nname = '{}'\n[underlay]\nselect = 'node-ip'\n[workers]\nmax_pods = 16\n\
              [runtime]\ndirectory = '{directory}'\nbpffs = '/sys/fs/bpf/{}'\n\
              [kubernetes]\nmanifests = '{}'\n[ingress]\n\
              [[networks]]\nname = 'default'\nvni = 1\nvtep_mac = '{}'\n\

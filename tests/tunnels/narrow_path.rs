@@ -62,7 +62,7 @@ fn check_uploads(keys: &str, encrypted: bool) {
 
 #[test]
 fn node_port_uploads_pass_with_snat() {
-    check_uploads("services_at_connect = false", false);
+    check_uploads("socket_lb = false", false);
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
     let xsk_pod = pair.bed.pod(&pair.nodes[1], "xsk", 3);
     let ([near, far], [sender, receiver]) = (&pair.pods, &pair.agents);
     receiver.assert_command(&format!(
-        "port add --interface {} --address {} --address {} --attach xsk",
+        "pod add --interface {} --address {} --address {} --attach xsk",
         xsk_pod.interface,
         xsk_pod.v4(),
         xsk_pod.v6(),

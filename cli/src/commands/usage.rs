@@ -211,7 +211,7 @@ mod tests {
             ("pktgen --flows 2 --destinations 3", "flows"),
             ("pktgen --flows 1 --interface b", "flows"),
             (
-                "port add --interface a --address ::2 --label a=1 --label a=2",
+                "pod add --interface a --address ::2 --label a=1 --label a=2",
                 "label",
             ),
             // The plugin of release 6af81c4 sends this to the nodes.
@@ -241,7 +241,7 @@ mod tests {
             "pktgen search --repeats 2 --receive b --receive-hook tc --destinations 2 --step 2",
             "pktgen --flows 2 --destinations 2 --interface b",
             "check --config f --directory d --bpffs d",
-            "port add --interface a --address ::2 --label a=1 --label a=1 --label b=2",
+            "pod add --interface a --address ::2 --label a=1 --label a=1 --label b=2",
             "kubectl flows -n a --viaduct-namespace b --node c --directory d",
         ] {
             assert_eq!(outcome(line), "", "{line}");

@@ -52,7 +52,7 @@ fn settings_that_cannot_be_encrypted_are_refused() {
         ("[underlay]", "[underlay]\nrouting = 'auto'", "routing"),
         (
             "[runtime]",
-            "[slow_path]\nenabled = false\n[runtime]",
+            "[kernel_fallback]\nenabled = false\n[runtime]",
             "kernel_fallback",
         ),
         ("vni = 2", "vni = 2\ndscp = '10'", "dscp"),

@@ -51,18 +51,18 @@ fn missing_and_invalid_keys_are_reported() {
 fn trust_mode_is_required_and_validated() {
     assert!(gossip_errors("port = 1").contains("`trust` is missing"));
     assert!(gossip_errors("trust = 'all'").contains("all"));
-    let missing = gossip_errors("trust = 'authority'");
+    let missing = gossip_errors("trust = 'ca'");
     assert!(missing.contains("`ca_public_key` is missing"), "{missing}");
-    let needless = gossip_errors("trust = 'configured'\nauthority = '00'");
+    let needless = gossip_errors("trust = 'configured'\nca_public_key = '00'");
     assert!(
         needless.contains("is for trust = \"ca\" only"),
         "{needless}"
     );
-    let key = gossip_errors("trust = 'authority'\nauthority = '00'");
+    let key = gossip_errors("trust = 'ca'\nca_public_key = '00'");
     assert!(key.contains("\"00\" is not a public key"), "{key}");
-    let both = gossip_errors("trust = 'authority'\nauthority = '00'\nauthority_key = '/key'");
+    let both = gossip_errors("trust = 'ca'\nca_public_key = '00'\nca_key_file = '/key'");
     assert!(both.contains("remove this, or `ca_key_file`"), "{both}");
-    let relative = gossip_errors("trust = 'authority'\nauthority_key = 'key'");
+    let relative = gossip_errors("trust = 'ca'\nca_key_file = 'key'");
     assert!(relative.contains("\"key\""), "{relative}");
     let nodes = gossip_errors(
         "trust = 'configured'\n[[gossip.nodes]]\nname = 'a'\n[[gossip.nodes]]\nname = 'a'\nallowed_prefixes = ['10.0.0.1/8']",

@@ -24,10 +24,10 @@ fn syntax_keys_and_types() {
             "Interfaces",
             &["unknown key `Interfaces`", "did you mean `interface`?"],
         ),
-        MistakeCase(9, "max_ports", "max-ports", &["did you mean `max_pods`?"]),
+        MistakeCase(9, "max_pods", "max-pods", &["did you mean `max_pods`?"]),
         MistakeCase(
             9,
-            "max_ports",
+            "max_pods",
             "colour",
             &[
                 "unknown key `colour`",
@@ -143,7 +143,7 @@ fn native_routing() {
         MistakeCase(
             5,
             address,
-            "routing = \"auto\"\n[hooks]\nsettled = false",
+            "routing = \"auto\"\n[ebpf]\nfast_path = false",
             &["needs the fast path"],
         ),
     ]);
@@ -183,19 +183,19 @@ fn workers_and_runtime() {
         MistakeCase(
             8,
             "cpus = [0, 1]",
-            "gather_us = 1001",
+            "batch_delay_us = 1001",
             &["`batch_delay_us`", "0 to 1000"],
         ),
         MistakeCase(9, "3", "1025", &["`max_pods`", "1 to 1024"]),
         MistakeCase(
             9,
-            "max_ports = 3",
+            "max_pods = 3",
             "flow_cache = -1",
             &["`flow_cache`", "0 to 4194304"],
         ),
         MistakeCase(
             9,
-            "max_ports = 3",
+            "max_pods = 3",
             "heartbeat_timeout_ms = 99",
             &["100 to 60000"],
         ),

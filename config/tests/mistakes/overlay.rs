@@ -269,7 +269,7 @@ fn routes() {
 /// veths), which exist only if one of those keys selects tc.
 #[test]
 fn tc_attach_requires_upcall_veths() {
-    let hooks = "hook = \"xdp\"\n[hooks]\npods = \"xsk\"\n[workers]";
+    let hooks = "hook = \"xdp\"\n[ebpf]\npods = \"xsk\"\n[workers]";
     let text = super::VALID.replacen("[workers]", hooks, 1);
     let text = text.replacen("mac = \"0a:00:00:00:00:01\"", "attach = \"tc\"", 1);
     let errors = super::errors(&text).to_string();

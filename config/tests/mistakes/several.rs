@@ -111,7 +111,7 @@ fn host_only_requires_socket_load_balancing() {
     let with = |more: &str| format!("{VALID}[kubernetes]\nsocket_lb_host_only = true\n{more}");
     let config = Config::parse(&with("services = true"), "test.toml");
     assert!(config.is_ok_and(|it| it.socket_lb_host_only));
-    let all = errors(&with("services = true\nservices_at_connect = false")).to_string();
+    let all = errors(&with("services = true\nsocket_lb = false")).to_string();
     assert!(all.contains("`socket_lb_host_only` needs"), "{all}");
 }
 
@@ -121,7 +121,7 @@ fn least_connections_requires_socket_load_balancing() {
     let config = Config::parse(&with("services = true"), "test.toml");
     let config = config.unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!(config.balancing, BalancingAlgorithm::LeastConnections);
-    for more in ["", "services = true\nservices_at_connect = false"] {
+    for more in ["", "services = true\nsocket_lb = false"] {
         let all = errors(&with(more)).to_string();
         assert!(all.contains("do not set `socket_lb = false`"), "{all}");
     }

@@ -4,9 +4,7 @@
 // Service's, so its packets need no NAT. getpeername() returns the Service's address. Needs
 // Linux 5.8. router/src/bpf/socket_lb.rs mirrors the map types.
 //
-// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. The
-// exception is a UDP socket to which an older agent assigned a backend in the pinned maps. It keeps
-// that backend for as long as the backend serves.
+// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend.
 #include "lb_connections.h"
 #include "../base/maps.h"
 #include "../base/packet.h"
@@ -14,7 +12,7 @@
 #define MAX_SERVICES 65536
 #define MAX_BACKENDS 262144
 #define MAX_NAMESPACES 16384
-// The capacity of the session affinity map, and of each UDP map.
+// The capacity of the session affinity map.
 #define MAX_LRU_ENTRIES 32768
 
 #define SOL_SOCKET 1
@@ -51,7 +49,7 @@ struct group_member_key {
 };
 
 struct socket_peer_key {
-	__u64 cookie; // of a socket, or of a network namespace in `clients`
+	__u64 cookie; // of a network namespace
 	struct l4_addr peer;
 	__u32 zero;
 };
@@ -74,7 +72,7 @@ DEFINE_MAP_NO_PREALLOC(frontends, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_add
 DEFINE_MAP_NO_PREALLOC(backends, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_index_key,
 		       struct l4_addr);
 
-// The set of backends in each sticky group, including those that only drain.
+// The set of backends in each group with session affinity, including those that only drain.
 DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_member_key, __u32);
 
 // The set of network namespaces whose sockets are load-balanced, keyed by cookie.
@@ -85,12 +83,6 @@ DEFINE_MAP_NO_PREALLOC(namespaces, BPF_MAP_TYPE_HASH, MAX_NAMESPACES, __u64, __u
 // Session affinity: the last backend for each network namespace and Service.
 DEFINE_MAP(clients, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key,
 	   struct affinity_entry);
-
-// Maps a UDP socket and a Service to the backend that receives the socket's datagrams.
-DEFINE_MAP(chosen, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key, struct l4_addr);
-
-// Maps a UDP socket and a backend to the Service that the backend's replies appear to come from.
-DEFINE_MAP(answers, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key, struct l4_addr);
 
 // The Service and the backend of a connected socket.
 struct {
@@ -264,20 +256,9 @@ static __always_inline void redirect_connect(struct bpf_sock_addr *ctx, bool is_
 	struct l4_addr service = get_user_addr(ctx, is_ipv6);
 	struct service_map_entry entry;
 
-	if (lookup_service(&service, &entry)) {
-		if (service.protocol == IPPROTO_UDP) {
-			// Once connected, the socket accepts only replies from the Service address.
-			struct socket_peer_key key = {
-				.cookie = bpf_get_socket_cookie(ctx),
-				.peer = service,
-			};
-
-			bpf_map_delete_elem(&chosen, &key);
-		} else if (entry.backend_count && netns_is_balanced(ctx) &&
-			   connect_to_service(ctx, is_ipv6, &service, &entry)) {
-			return;
-		}
-	}
+	if (lookup_service(&service, &entry) && entry.backend_count && netns_is_balanced(ctx) &&
+	    connect_to_service(ctx, is_ipv6, &service, &entry))
+		return;
 	bpf_sk_storage_delete(&peers, ctx->sk);
 }
 
@@ -287,8 +268,7 @@ static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
 	struct socket_translation *translation;
 	struct sock_common *mptcp;
 
-	// An unbound UDP socket has sent nothing, so it has no backend to forget.
-	if (ctx->protocol == IPPROTO_UDP && !ctx->sk->src_port)
+	if (ctx->protocol == IPPROTO_UDP)
 		return ALLOW;
 	mptcp = has_mptcp ? (void *)bpf_skc_to_mptcp_sock(ctx->sk) : 0;
 	// A further subflow joins the backend of the first one.
@@ -301,55 +281,6 @@ static __always_inline int on_connect(struct bpf_sock_addr *ctx, bool is_ipv6)
 	translation = bpf_sk_storage_get(&peers, ctx->sk, 0, 0);
 	if (translation)
 		bpf_sk_storage_get(&peers, mptcp, translation, BPF_SK_STORAGE_GET_F_CREATE);
-	return ALLOW;
-}
-
-// Makes a socket's datagrams from this backend appear to come from this Service. Two Services can
-// share a backend.
-static __always_inline void expect_replies(__u64 cookie, const struct l4_addr *backend,
-					   const struct l4_addr *service)
-{
-	struct socket_peer_key key = { .cookie = cookie, .peer = *backend };
-	struct l4_addr *current = bpf_map_lookup_elem(&answers, &key);
-
-	if (!current || !l4_addr_equal(current, service))
-		bpf_map_update_elem(&answers, &key, service, BPF_ANY);
-}
-
-// Sends a datagram to the backend that its socket already has, if that backend still serves.
-static __always_inline int on_sendmsg(struct bpf_sock_addr *ctx, bool is_ipv6)
-{
-	struct socket_peer_key key = { .peer = get_user_addr(ctx, is_ipv6) };
-	struct l4_addr *assigned, backend;
-	struct service_map_entry entry;
-
-	if (!lookup_service(&key.peer, &entry))
-		return ALLOW;
-	key.cookie = bpf_get_socket_cookie(ctx);
-	assigned = bpf_map_lookup_elem(&chosen, &key);
-	if (!assigned)
-		return ALLOW;
-	backend = *assigned;
-	if (is_group_member(entry.group, &backend)) {
-		expect_replies(key.cookie, &backend, &key.peer);
-		set_user_addr(ctx, is_ipv6, &backend);
-	} else {
-		// The flow must not jump back if the backend returns.
-		bpf_map_delete_elem(&chosen, &key);
-	}
-	return ALLOW;
-}
-
-static __always_inline int on_recvmsg(struct bpf_sock_addr *ctx, bool is_ipv6)
-{
-	struct socket_peer_key key = {
-		.cookie = bpf_get_socket_cookie(ctx),
-		.peer = get_user_addr(ctx, is_ipv6),
-	};
-	struct l4_addr *service = bpf_map_lookup_elem(&answers, &key);
-
-	if (service)
-		set_user_addr(ctx, is_ipv6, service);
 	return ALLOW;
 }
 
@@ -391,10 +322,6 @@ int viaduct_sockops(struct bpf_sock_ops *ctx)
 
 SOCK_ADDR_PROGRAM(connect4, on_connect, false)
 SOCK_ADDR_PROGRAM(connect6, on_connect, true)
-SOCK_ADDR_PROGRAM(sendmsg4, on_sendmsg, false)
-SOCK_ADDR_PROGRAM(sendmsg6, on_sendmsg, true)
-SOCK_ADDR_PROGRAM(recvmsg4, on_recvmsg, false)
-SOCK_ADDR_PROGRAM(recvmsg6, on_recvmsg, true)
 SOCK_ADDR_PROGRAM(getpeername4, on_getpeername, false)
 SOCK_ADDR_PROGRAM(getpeername6, on_getpeername, true)
 

@@ -37,11 +37,11 @@ contexts: [{name: compat, context: {cluster: compat, user: compat}}]
 """
 QUERIES = {
     "node-a": [
-        "ports", "routes", "peers", "services", "key list",
+        "interfaces", "routes", "peers", "services", "key list",
         "policy why tools/shell shop/web-1 8080", "policy why tools/shell shop/web-1 22",
         "policy why 198.51.100.200 shop/web-1 9050/udp", "policy why shop/web-1 203.0.113.9 53/udp",
     ],
-    "node-b": ["ports", "routes", "peers", "key list", "policy why 10.244.3.2 10.244.64.2 80"],
+    "node-b": ["interfaces", "routes", "peers", "key list", "policy why 10.244.3.2 10.244.64.2 80"],
     "node-e": ["routes"],
     "node-g": ["routes", "peers", "services", "policy why 10.244.8.2 10.244.7.2 80"],
     "node-i": [
@@ -123,7 +123,7 @@ class Node:
 
     def add_port(self, name: str, options: str) -> None:
         self.add_veth(name)
-        self.command(f"port add --interface veth-{name} {options}")
+        self.command(f"pod add --interface veth-{name} {options}")
 
     def peers(self) -> dict[str, str]:
         return {it["node"]: it["state"] for it in self.query("peers")["peers"]}
@@ -238,7 +238,7 @@ def capture_probes(frames: dict[str, str]) -> None:
 
 def make_nodes() -> list[Node]:
     authority = ROOT / "authority.key"
-    public = run(f"viaduct authority new {authority}").strip()
+    public = run(f"viaduct ca new {authority}").strip()
     key = run("viaduct key new")
     nodes = [Node(1, (HERE / "node-a.toml").read_text().replace("@AUTHORITY@", public), key)]
     write(nodes[0].directory / "kubeconfig", KUBECONFIG)
@@ -252,7 +252,7 @@ def make_nodes() -> list[Node]:
     identity = run(f"viaduct identity --config {nodes[0].config}").strip()
     limits = ("--prefix 10.244.1.0/24 --prefix fd00:10:244:1::/64 --prefix 10.245.1.0/24 "
               "--address 192.0.2.1 --address fd00:99::1")
-    certificate = run(f"viaduct authority sign --key {authority} --cluster compat {limits} {identity}")
+    certificate = run(f"viaduct ca sign --key {authority} --cluster compat {limits} {identity}")
     write(nodes[0].directory / "node-a.cert", certificate)
     save_json("identities.json", {
         "authority": public,

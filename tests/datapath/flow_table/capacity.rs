@@ -27,7 +27,7 @@ impl Cluster {
                 .filter(|it| !it.starts_with("max_flows"))
                 .collect();
             std::fs::write(agent.file(), lines.join("\n")).unwrap();
-            agent.edit_config("[hooks]\n", &format!("[hooks]\nmax_flows = {size}\n"));
+            agent.edit_config("[ebpf]\n", &format!("[ebpf]\nmax_flows = {size}\n"));
             agent.start();
         }
     }

@@ -183,7 +183,7 @@ pub(crate) trait BenchSystem {
 /// The agent configuration for AF_XDP mode.
 const XSK_TOML: &str = "af_xdp.enabled = true";
 /// The agent configuration that attaches every interface by AF_XDP sockets alone.
-const SOCKETS_TOML: &str = "underlay.hook = \"xdp\"\nhooks.pods = \"xsk\"";
+const SOCKETS_TOML: &str = "underlay.hook = \"xdp\"\nebpf.pods = \"xsk\"";
 /// The agent configuration for busy polling, applied on top of [`XSK_TOML`].
 const BUSY_POLLING_TOML: &str = "workers.polling = \"busy\"";
 

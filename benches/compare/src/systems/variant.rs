@@ -72,13 +72,13 @@ mod tests {
         let usual = "[workers]\ncount = 1\n[[pods]]\nname = \"a\"\n[[pods]]\nname = \"b\"\n";
         let extra = [
             "workers.cpus = [0]",
-            "pods.attach = \"tc\"\nworkers.count = 2\nsettled = true",
+            "pods.attach = \"tc\"\nworkers.count = 2\nfast_path = true",
         ];
         let all: Table = merge_toml(usual, &extra)
             .expect("TOML")
             .parse()
             .expect("TOML again");
-        let expected = "settled = true\n[workers]\ncount = 2\ncpus = [0]\n[[pods]]\nname = \"a\"\nattach = \"tc\"\n\
+        let expected = "fast_path = true\n[workers]\ncount = 2\ncpus = [0]\n[[pods]]\nname = \"a\"\nattach = \"tc\"\n\
                         [[pods]]\nname = \"b\"\nattach = \"tc\"\n";
         assert_eq!(all, expected.parse().expect("TOML"));
     }

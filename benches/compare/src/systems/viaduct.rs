@@ -86,7 +86,7 @@ impl ViaductProcess {
                 .ok()
                 .map(|routes| count_resolved(&routes["routes"]));
             let ports = self
-                .query("ports")
+                .query("interfaces")
                 .ok()
                 .map(|ports| count_up(&ports["ports"]));
             let wanted = (node.routes(), node.pods.len() + 1);
@@ -111,7 +111,7 @@ impl ViaductProcess {
     /// Returns the packets that the workers and the fast path have sent to the underlay for
     /// encapsulation, or to the pods for decapsulation.
     fn sent(&self, cases: &[TunnelDirection]) -> anyhow::Result<(u64, u64)> {
-        let ports = self.query("ports")?;
+        let ports = self.query("interfaces")?;
         let (mut workers, mut fast_path) = (0, 0);
         for port in ports["ports"].as_array().context("no ports")? {
             let case = if port["name"] == "underlay" {

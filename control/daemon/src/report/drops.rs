@@ -371,7 +371,7 @@ pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
     let all: BTreeSet<&str> = workers.chain(hooks).chain([TRUNK_FULL.0]).collect();
     if let Some(named) = named.filter(|it| !all.contains(it)) {
         if matches!(named, "ingress" | "egress") {
-            bail!("--reason: {named:?} counts network policy denials; use --verdict refused");
+            bail!("--reason: {named:?} counts network policy denials; use --verdict denied");
         }
         let sockets = socket_drops(SocketTotals::default());
         if [CONNTRACK.0, TAP_FULL.0].contains(&named)
@@ -487,7 +487,7 @@ mod tests {
     #[test]
     fn reasons_without_flows_are_explained() {
         for (reason, expected) in [
-            ("egress", "--verdict refused"),
+            ("egress", "--verdict denied"),
             ("conntrack", "only counts"),
             ("no-backend", "only counts"),
             ("rx-ring-full", "only counts"),

@@ -110,12 +110,12 @@ mod tests {
             ("host_failsafe = ['ssh']", None),
             ("policies = true", Some("[kubernetes]")),
             ("services = true", Some("[kubernetes]")),
-            ("[hooks]\ntc = 'clsact'", Some("[ebpf]")),
+            ("[ebpf]\ntc = 'clsact'", Some("[ebpf]")),
             ("[encryption]", Some("[encryption]")),
             ("[domains]\nmin_ttl_s = 1", Some("[domains]")),
             ("[metrics]", Some("[metrics]")),
             ("[status_page]", Some("[status_page]")),
-            ("[workers]\nmax_ports = 3", Some("[workers]")),
+            ("[workers]\nmax_pods = 3", Some("[workers]")),
         ] {
             assert_eq!(needs_restart(&config(""), &config(more)), section, "{more}");
         }
