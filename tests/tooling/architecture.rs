@@ -19,7 +19,7 @@ const ALLOWED: &[(&str, &str)] = &[
     (
         "daemon",
         "reconciler api balancer bgp cni config dns encap fib ir gossip kubernetes model mounts \
-         netlink nftables policy process router services wireguard",
+         netlink netlink-client nftables policy process router services wireguard",
     ),
     (
         "migrate",
@@ -36,22 +36,23 @@ const ALLOWED: &[(&str, &str)] = &[
     ("policy", "model nftables fib ir"),
     ("services", "model nftables fib ir"),
     ("model", "ir"),
-    ("netlink", "ir encap mounts"),
-    ("nftables", "ir encap"),
+    ("netlink", "ir encap mounts netlink-client"),
+    ("nftables", "ir encap netlink-client"),
     ("pktgen", "router encap"),
-    ("router", "fib ir encap mounts"),
+    ("router", "fib ir encap mounts netlink-client"),
     ("wireguard", "encap"),
     ("process", "config"),
     ("fib", "encap"),
     ("api", ""),
     ("balancer", ""),
     ("bgp", ""),
-    ("cni", ""),
+    ("cni", "netlink-client"),
     ("config", ""),
     ("encap", ""),
     ("gossip", "mounts"),
     ("ir", ""),
     ("mounts", ""),
+    ("netlink-client", ""),
     ("benches", "router fib encap"),
     ("compare", "pktgen router wireguard encap"),
     ("fuzz", "fuzz-parsers reconciler gossip router fib ir encap"),
@@ -66,7 +67,7 @@ const ALLOWED: &[(&str, &str)] = &[
 /// depend on.
 const FORBIDDEN: &[(&str, &str)] = &[
     (
-        "router wireguard fib ir encap mounts cni",
+        "router wireguard fib ir encap mounts netlink-client cni",
         "tokio tracing clap",
     ),
     ("model services policy", "tokio kube k8s-openapi"),

@@ -14,14 +14,10 @@ use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use rtnetlink::packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload, Nla,
+    DefaultNla, NLM_F_ACK, NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader, Nla,
 };
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{self, AsyncSocket, AsyncSocketExt, TokioSocket};
 use viaduct_ir::Protocol;
-
-use crate::socket::REPLY_TIMEOUT;
+use viaduct_netlink_client::{NETFILTER, Netlink};
 
 /// The `CTA_TUPLE_ZONE` attribute, which holds a conntrack zone that applies to only one direction
 /// of a connection.
@@ -108,8 +104,7 @@ async fn delete_matching(
     };
     let mut first_error = None;
     for family in [NetfilterProtoFamily::IPv4, NetfilterProtoFamily::IPv6] {
-        let mut dump =
-            Replies::request(family, ConntrackMessage::Get(filter.clone()), NLM_F_DUMP).await?;
+        let mut dump = Replies::request(family, ConntrackMessage::Get(filter.clone()), NLM_F_DUMP)?;
         while let Some(part) = dump.next().await? {
             first_error = first_error.or(part.error);
             for (original, reply) in part.messages.iter().filter(has_status).filter_map(tuples) {
@@ -168,7 +163,7 @@ pub async fn connected_addresses(
 pub async fn heaviest_conntrack_client() -> io::Result<Option<(IpAddr, usize)>> {
     const SAMPLE_SIZE: usize = 1000;
     let request = ConntrackMessage::Get(Vec::new());
-    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
+    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP)?;
     let (mut clients, mut total) = (Vec::new(), 0);
     while total < SAMPLE_SIZE
         && let Some(part) = dump.next().await?
@@ -188,7 +183,7 @@ async fn collect<T, C: Default + Extend<T>>(
     select: impl Fn(&[Tuple], &[Tuple]) -> Option<T>,
 ) -> io::Result<C> {
     let request = ConntrackMessage::Get(Vec::new());
-    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
+    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP)?;
     let mut found = C::default();
     while let Some(part) = dump.next().await? {
         part.error.map_or(Ok(()), Err)?;
@@ -295,7 +290,7 @@ pub(crate) async fn exchange(
     message: ConntrackMessage,
     flags: u16,
 ) -> io::Result<ConntrackReply> {
-    let mut replies = Replies::request(family, message, flags).await?;
+    let mut replies = Replies::request(family, message, flags)?;
     let mut whole = ConntrackReply::default();
     while let Some(part) = replies.next().await? {
         whole.messages.extend(part.messages);
@@ -304,41 +299,52 @@ pub(crate) async fn exchange(
     Ok(whole)
 }
 
+pub(crate) fn netfilter_message(
+    family: NetfilterProtoFamily,
+    message: ConntrackMessage,
+) -> NetfilterMessage {
+    NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message)
+}
+
+/// Parses a reply. Returns `None` if it is not conntrack's.
+pub(crate) fn parse_reply(
+    header: &NetlinkHeader,
+    payload: &[u8],
+) -> io::Result<Option<ConntrackMessage>> {
+    let message = NetfilterMessage::deserialize(header, payload).map_err(io::Error::other)?;
+    Ok(match message.inner {
+        NetfilterMessageInner::Conntrack(message) => Some(message),
+        _ => None,
+    })
+}
+
 /// A reply that is read one datagram at a time, so that a dump needs no memory per entry.
 pub(crate) struct Replies {
-    socket: TokioSocket,
+    socket: Netlink,
     has_ended: bool,
 }
 
 impl Replies {
-    pub(crate) async fn request(
+    pub(crate) fn request(
         family: NetfilterProtoFamily,
         message: ConntrackMessage,
         flags: u16,
     ) -> io::Result<Self> {
-        Self::request_all(vec![(family, message)], flags).await
+        Self::request_all(vec![(family, message)], flags)
     }
 
     /// Sends several requests in one datagram. The kernel executes all, but only the first reply
     /// can be read.
-    pub(crate) async fn request_all(
+    pub(crate) fn request_all(
         requests: Vec<(NetfilterProtoFamily, ConntrackMessage)>,
         flags: u16,
     ) -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-        socket.socket_mut().bind_auto()?;
-        let mut header = NetlinkHeader::default();
-        header.flags = NLM_F_REQUEST | flags;
-        let mut bytes = Vec::new();
-        for (family, message) in requests {
-            let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
-            let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
-            request.finalize();
-            let start = bytes.len();
-            bytes.resize(start + request.buffer_len(), 0);
-            request.serialize(&mut bytes[start..]);
-        }
-        socket.send_to(&bytes, &sys::SocketAddr::new(0, 0)).await?;
+        let mut socket = Netlink::open(NETFILTER)?;
+        let requests = requests.into_iter();
+        socket.write(
+            requests.map(|(family, it)| netfilter_message(family, it)),
+            flags,
+        )?;
         Ok(Self {
             socket,
             has_ended: false,
@@ -350,40 +356,17 @@ impl Replies {
         if self.has_ended {
             return Ok(None);
         }
-        let (bytes, _) =
-            tokio::time::timeout(REPLY_TIMEOUT, self.socket.recv_from_full()).await??;
-        let (mut part, mut rest) = (ConntrackReply::default(), &bytes[..]);
-        while !rest.is_empty() && !self.has_ended {
-            let message = NetlinkMessage::<NetfilterMessage>::deserialize(rest);
-            let message = message.map_err(io::Error::other)?;
-            let length = usize::try_from(message.header.length).unwrap_or(usize::MAX);
-            rest = rest
-                .get(length.max(1).next_multiple_of(4)..)
-                .unwrap_or_default();
-            match message.payload {
-                NetlinkPayload::InnerMessage(message) => {
-                    if let NetfilterMessageInner::Conntrack(message) = message.inner {
-                        part.messages.push(message);
-                    }
-                }
-                // A dump that fails midway ends with a negative errno.
-                NetlinkPayload::Done(done) => {
-                    part.error = (done.code < 0).then(|| io::Error::from_raw_os_error(-done.code));
-                    self.has_ended = true;
-                }
-                // An error message without a code is an ACK.
-                NetlinkPayload::Error(error) => {
-                    part.error = error.code.map(|_| error.to_io());
-                    self.has_ended = true;
-                }
-                _ => {}
-            }
-        }
-        if part.messages.len() > 1 {
-            // A dump's socket is always readable, and would keep the thread from its other tasks.
-            tokio::task::yield_now().await;
-        }
-        Ok(Some(part))
+        let mut parsed = Vec::new();
+        let end = (self.socket).read(|header, payload| parsed.push(parse_reply(header, payload)));
+        self.has_ended = !matches!(end, Ok(false));
+        // The socket never blocks, and a dump or a series of requests would keep the thread from its
+        // other tasks.
+        tokio::task::yield_now().await;
+        Ok(Some(ConntrackReply {
+            messages: (parsed.into_iter().filter_map(Result::transpose))
+                .collect::<io::Result<_>>()?,
+            error: end.err(),
+        }))
     }
 }
 

@@ -36,7 +36,7 @@ pub struct ControlConnection {
 /// If netlink I/O fails or times out, or the kernel rejects a request.
 pub async fn delete_expected_flows(is_stale: impl Fn(ControlConnection) -> bool) -> io::Result<()> {
     let request = ConntrackMessage::Get(status_filter([Status::Expected; 2]));
-    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
+    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP)?;
     while let Some(part) = dump.next().await? {
         part.error.map_or(Ok(()), Err)?;
         for entry in &part.messages {

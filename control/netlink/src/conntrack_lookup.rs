@@ -5,18 +5,15 @@ use std::io;
 use std::net::SocketAddr;
 
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage};
-use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterMessageInner};
-use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{self, Socket};
 use viaduct_ir::Protocol;
+use viaduct_netlink_client::{NETFILTER, Netlink};
 
-use crate::conntrack::{ends, family_of, tuples};
+use crate::conntrack::{ends, family_of, netfilter_message, parse_reply, tuples};
 use crate::conntrack_nat::tuple;
 
 /// A socket for frequent lookups. It never waits, because the kernel replies within `send`.
 #[derive(Debug)]
-pub struct OriginalDestinations(Socket);
+pub struct OriginalDestinations(Netlink);
 
 impl OriginalDestinations {
     /// Opens the socket in the thread's network namespace.
@@ -24,11 +21,7 @@ impl OriginalDestinations {
     /// # Errors
     /// Fails if the kernel refuses the socket.
     pub fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.connect(&sys::SocketAddr::new(0, 0))?;
-        socket.set_non_blocking(true)?;
-        Ok(Self(socket))
+        Netlink::open(NETFILTER).map(Self)
     }
 
     /// Returns the destination before DNAT of the flow that arrives from `client` at `local`.
@@ -39,25 +32,13 @@ impl OriginalDestinations {
         local: SocketAddr,
     ) -> Option<SocketAddr> {
         let reply = ConntrackAttribute::CtaTupleReply(tuple(protocol, local, client));
-        let family = NetfilterHeader::new(family_of(client), 0, 0);
-        let message = NetfilterMessage::new(family, ConntrackMessage::Get(vec![reply]));
-        let mut request =
-            NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::from(message));
-        request.header.flags = NLM_F_REQUEST;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
-        self.0.send(&bytes, 0).ok()?;
-        let mut bytes = Vec::<u8>::with_capacity(4096);
-        self.0.recv(&mut bytes, 0).ok()?;
-        let response = NetlinkMessage::<NetfilterMessage>::deserialize(&bytes).ok()?;
-        if let NetlinkPayload::InnerMessage(message) = response.payload
-            && let NetfilterMessageInner::Conntrack(entry) = message.inner
-        {
-            // The lookup matches original tuples too.
-            let (source, destination) = ends(tuples(&entry)?.0)?;
-            return (source.ip() == client.ip()).then_some(destination);
-        }
-        None
+        let request = netfilter_message(family_of(client), ConntrackMessage::Get(vec![reply]));
+        self.0.write([request], 0).ok()?;
+        let mut entry = None;
+        let parse = |header: &_, payload: &_| entry = parse_reply(header, payload).ok().flatten();
+        self.0.read(parse).ok()?;
+        // The lookup matches original tuples too.
+        let (source, destination) = ends(tuples(&entry?)?.0)?;
+        (source.ip() == client.ip()).then_some(destination)
     }
 }

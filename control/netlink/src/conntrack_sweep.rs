@@ -40,7 +40,7 @@ pub async fn retain_conntrack_entries(
     mut keep: impl FnMut(ConntrackEntry) -> bool,
 ) -> io::Result<()> {
     let request = ConntrackMessage::Get(Vec::new());
-    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP).await?;
+    let mut dump = Replies::request(NetfilterProtoFamily::Unspec, request, NLM_F_DUMP)?;
     let is_key = |it: &&ConntrackAttribute| {
         matches!(it, ConntrackAttribute::CtaTupleOrig(_)) || [CTA_ID, CTA_ZONE].contains(&it.kind())
     };
@@ -57,7 +57,7 @@ pub async fn retain_conntrack_entries(
             }
         }
         for batch in deletions.chunks(BATCH_SIZE) {
-            let mut replies = Replies::request_all(batch.to_vec(), NLM_F_ACK).await?;
+            let mut replies = Replies::request_all(batch.to_vec(), NLM_F_ACK)?;
             let error = replies.next().await?.and_then(|it| it.error);
             error
                 .filter(|it| !is_missing_entry(it))

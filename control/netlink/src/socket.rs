@@ -18,7 +18,7 @@ use crate::KernelError;
 /// The kernel replies within the system call, so a missing reply was lost or unparsable. But the
 /// call waits for the global RTNL lock, which a busy node holds for seconds while it removes
 /// interfaces.
-pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of times that a dump is attempted when concurrent changes keep interrupting
 /// it (`NLM_F_DUMP_INTR`).

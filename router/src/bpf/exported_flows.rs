@@ -44,7 +44,7 @@ fn is_exported(tuple: &FlowTuple, entry: &FlowEntry) -> bool {
 
 /// Unpins the maps, and deletes `flows` from conntrack, which would not see them close.
 pub(super) fn remove(pins: &Path, flows: &[FlowTuple]) {
-    if let Ok(mut conntrack) = Netlink::open(libc::NETLINK_NETFILTER) {
+    if let Ok(mut conntrack) = Netlink::open(viaduct_netlink_client::NETFILTER) {
         for flow in flows {
             let _ = conntrack.send(delete_request(flow));
         }

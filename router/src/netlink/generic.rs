@@ -17,7 +17,7 @@ const FAMILY_NAME: u16 = 2;
 
 /// Opens a generic netlink socket.
 pub(crate) fn socket() -> io::Result<Netlink> {
-    Netlink::open(libc::NETLINK_GENERIC)
+    Netlink::open(viaduct_netlink_client::GENERIC)
 }
 
 /// Builds an attribute.

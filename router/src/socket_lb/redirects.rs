@@ -55,7 +55,7 @@ fn enter_and_scan(namespace: &Path) -> io::Result<bool> {
         return Ok(true);
     }
     // The socket is not kept for notifications, because it would keep the namespace alive.
-    let netlink = Netlink::open(libc::NETLINK_NETFILTER)?;
+    let netlink = Netlink::open(viaduct_netlink_client::NETFILTER)?;
     let all_families = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
     let all_rules = NfTablesMessage::GetRule(RuleMessage { attributes: vec![] });
     let mut rules = 0;

@@ -130,7 +130,7 @@ impl IpsecCheck {
         match self.0 {
             Some((checked_at, encrypts)) if checked_at.elapsed() < IPSEC_CACHE_TTL => encrypts,
             _ => {
-                let encrypts = has_ipsec_policies().await.unwrap_or(true);
+                let encrypts = has_ipsec_policies().unwrap_or(true);
                 self.0 = Some((Instant::now(), encrypts));
                 encrypts
             }

@@ -202,7 +202,6 @@ pub(crate) fn comment_data(comment: &str) -> Vec<u8> {
 pub(crate) struct Message<'a> {
     /// The value of `nlmsg_type`.
     pub(crate) code: u16,
-    pub(crate) flags: u16,
     pub(crate) sequence: u32,
     pub(crate) payload: &'a [u8],
 }
@@ -215,7 +214,6 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
         Some(Message {
             code: u16::from_ne_bytes([header[4], header[5]]),
-            flags: u16::from_ne_bytes([header[6], header[7]]),
             sequence: u32::from_ne_bytes(*header[8..].first_chunk()?),
             payload,
         })

@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nix::errno::Errno;
 use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
 use nix::sys::socket::{MsgFlags, setsockopt};
-use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
+use rtnetlink::packet_core::{NLM_F_DUMP, NLMSG_DONE, NLMSG_ERROR};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
+use viaduct_netlink_client::{NETFILTER, Netlink};
 
 use super::batch::Batch;
 use super::message::{Encoder, Message, MessageType, messages};
@@ -24,8 +25,9 @@ const DUMP_ATTEMPTS: usize = 10;
 #[derive(Clone)]
 pub(crate) struct NftSocket {
     socket: Arc<Socket>,
-    /// Held from a request to the end of its replies, because clones share the socket.
-    in_use: Arc<Mutex<()>>,
+    /// The socket for dumps. Its lock is held from any request to the end of its replies, because
+    /// clones share both sockets.
+    reader: Arc<Mutex<Netlink>>,
     port: u32,
 }
 
@@ -37,7 +39,7 @@ impl NftSocket {
         socket.set_cap_ack(true)?;
         Ok(Self {
             socket: Arc::new(socket),
-            in_use: Arc::default(),
+            reader: Arc::new(Mutex::new(Netlink::open(NETFILTER)?)),
             port,
         })
     }
@@ -60,19 +62,19 @@ impl NftSocket {
     /// Sends a batch, and returns the kernel's first error. Only a batch that has been ended takes
     /// effect.
     pub(crate) fn send_batch(&self, batch: &Batch<'_>) -> Result<(), NftError> {
-        let _in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let _in_use = self.reader.lock().unwrap_or_else(PoisonError::into_inner);
         // A transaction is one datagram. Only the host's root may exceed `net.core.wmem_max`.
         let size = batch.as_bytes().len().max(MAX_DATAGRAM);
         let _ = setsockopt(&self.socket, SndBufForce, &size)
             .or_else(|_| setsockopt(&self.socket, SndBuf, &size));
-        self.send(batch.as_bytes())?;
+        (self.socket).send_to(batch.as_bytes(), &SocketAddr::new(0, 0), 0)?;
         // The kernel processes the batch within the send call, so its errors are already queued.
         let mut buffer = vec![0; MAX_DATAGRAM];
         let (mut rejected, mut overrun) = (None, None);
         loop {
-            match self.receive(&mut buffer, MsgFlags::MSG_DONTWAIT) {
-                Ok(datagram) => {
-                    let mut errors = messages(datagram).filter_map(|message| {
+            match (self.socket).recv(&mut &mut *buffer, MsgFlags::MSG_DONTWAIT.bits()) {
+                Ok(length) => {
+                    let mut errors = messages(&buffer[..length]).filter_map(|message| {
                         let object = batch.describe(message.sequence as usize);
                         errno(&message).map(|errno| NftError::Rejected { object, errno })
                     });
@@ -99,43 +101,28 @@ impl NftSocket {
         filter: impl FnOnce(&mut Encoder) -> &mut Encoder,
         mut parse: impl FnMut(&Message<'_>, &mut Vec<T>),
     ) -> io::Result<Vec<T>> {
-        let _in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reader = self.reader.lock().unwrap_or_else(PoisonError::into_inner);
         let mut request = Encoder::default();
         filter(request.message(kind.code(), NLM_F_DUMP, family, 0));
-        let mut buffer = vec![0; MAX_DATAGRAM];
         for _ in 0..DUMP_ATTEMPTS {
-            self.send(request.as_bytes())?;
-            let (mut found, mut interrupted, mut done) = (Vec::new(), false, false);
-            while !done {
-                for message in messages(self.receive(&mut buffer, MsgFlags::empty())?) {
-                    interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
-                    match errno(&message).map(Errno::from_raw) {
-                        Some(Errno::ENOENT) => return Ok(Vec::new()),
-                        Some(errno) => return Err(errno.into()),
-                        None if message.code == NLMSG_DONE => done = true,
-                        None => parse(&message, &mut found),
-                    }
-                }
-            }
-            if !interrupted {
-                return Ok(found);
+            reader.write_encoded(request.as_bytes())?;
+            let mut found = Vec::new();
+            let result = reader.read_all(|header, payload| {
+                let message = Message {
+                    code: header.message_type,
+                    sequence: header.sequence_number,
+                    payload,
+                };
+                parse(&message, &mut found);
+            });
+            match result {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+                Err(error) => return Err(error),
+                Ok(()) if reader.is_interrupted() => {}
+                Ok(()) => return Ok(found),
             }
         }
         Err(io::Error::other("the ruleset keeps changing"))
-    }
-
-    fn send(&self, bytes: &[u8]) -> io::Result<()> {
-        let kernel = SocketAddr::new(0, 0);
-        self.socket.send_to(bytes, &kernel, 0).map(drop)
-    }
-
-    fn receive<'a>(&self, buffer: &'a mut [u8], flags: MsgFlags) -> io::Result<&'a [u8]> {
-        loop {
-            match self.socket.recv(&mut &mut *buffer, flags.bits()) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                received => return Ok(&buffer[..received?]),
-            }
-        }
     }
 }
 
