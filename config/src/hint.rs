@@ -36,18 +36,15 @@ pub(crate) fn closest_match<'a>(
     let is_renamed = |candidate: &str| RENAMED.iter().any(|it| it.0 == word && it.1 == candidate);
     // Truncate the word: a long one is not a typo, and the distance costs the product of both
     // lengths.
-    let word: Vec<char> = word
-        .chars()
-        .take(64)
-        .map(|c| c.to_ascii_lowercase())
-        .collect();
+    let word: String = word.chars().take(64).collect();
+    let plain = |text: &str| text.to_ascii_lowercase().replace('-', "_");
     known
         .into_iter()
         .map(|candidate| {
             let distance = if is_renamed(candidate) {
                 0
             } else {
-                edit_distance(&word, candidate)
+                strsim::levenshtein(&plain(&word), &plain(candidate))
             };
             (distance, candidate)
         })
@@ -102,42 +99,9 @@ fn wrong_type(message: &str) -> Option<String> {
     Some(format!("found {found} where {wanted} is needed; change it"))
 }
 
-/// Computes the Levenshtein distance, treating hyphens and underscores as equal.
-fn edit_distance(word: &[char], candidate: &str) -> usize {
-    let same = |a: char, b: char| a == b || (a == '-' && b == '_') || (a == '_' && b == '-');
-    let mut row: Vec<usize> = (0..=word.len()).collect();
-    for (i, b) in candidate.chars().enumerate() {
-        let mut previous = i;
-        let mut left = i + 1;
-        if let Some(first) = row.first_mut() {
-            *first = left;
-        }
-        for (a, cell) in word.iter().zip(row.iter_mut().skip(1)) {
-            let above = *cell;
-            left = if same(*a, b) {
-                previous
-            } else {
-                1 + previous.min(above).min(left)
-            };
-            *cell = left;
-            previous = above;
-        }
-    }
-    row.last().copied().unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn edit_distance_counts_typos() {
-        let distance = |a: &str, b| edit_distance(&a.chars().collect::<Vec<_>>(), b);
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("abc", ""), 3);
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("max-pods", "max_pods"), 0);
-    }
 
     #[test]
     fn suggests_only_close_matches() {

@@ -49,7 +49,9 @@ fn sd_notify_reports_readiness_and_liveness() {
     let next = || {
         let mut message = [0; 1000];
         let length = notify_socket.recv(&mut message).expect("a message");
-        String::from_utf8_lossy(&message[..length]).into_owned()
+        String::from_utf8_lossy(&message[..length])
+            .trim_end()
+            .to_owned()
     };
     let await_message = |what: &str, is: &dyn Fn(&str) -> bool| wait_for(what, || is(&next()));
     assert_eq!(next(), "READY=1");

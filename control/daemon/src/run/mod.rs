@@ -48,7 +48,7 @@ use crate::features::{self, Features};
 use crate::gossip::announcer::NodeAdvertiser;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
-use crate::health::systemd::SystemdNotifier;
+use crate::health::systemd;
 use crate::kubernetes::cluster::{self, ClusterWatch};
 use crate::orchestrator::{InitialState, Orchestrator, OrchestratorHandle, Sources};
 use crate::preflight;
@@ -104,6 +104,7 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
             bgp: bgp.clone(),
             hang_up,
         };
+        panics::install_hook();
         let result = Box::pin(serve(&whole, startup, &mut stop)).await;
         if result.is_err() {
             end_resumed_sessions(config, &bgp).await;
@@ -190,7 +191,6 @@ async fn serve(
     }: Startup,
     stop: &mut ShutdownSignals,
 ) -> anyhow::Result<()> {
-    panics::install_hook();
     let _namespace = NamespaceLock::take(&config.node.name)?;
     let kernel = Kernel::open()?;
     let cluster_state = cluster.as_ref().map(|it| it.states.borrow().clone());
@@ -273,13 +273,14 @@ async fn serve(
     };
     let _http = http::HttpThread::start(serve_http(handler.clone()))?;
     finish_takeover(&router);
-    let (supervisor, mut failure) = (notify_ready(config), None);
+    notify_ready(config);
 
     let node_status = report_node_status(cluster, config, handler.clone(), install_cni);
-    let background = background_tasks(config, &handler, &supervisor, &kernel, agent.handle());
+    let background = background_tasks(config, &handler, &kernel, agent.handle());
+    let mut failure = None;
     let stop = async {
         failure = await_exit(stop, &router, node_status, encrypting).await;
-        announce_exit(&handler, &supervisor, failure.is_some()).await;
+        announce_exit(&handler, failure.is_some()).await;
     };
     // Of these tasks, only the reconciler ever returns.
     let plane = tokio::select! {
@@ -308,16 +309,14 @@ fn start_router(config: &Config, readers: &FibReaderFactory) -> anyhow::Result<S
 }
 
 /// Announces that the agent is ready, by notifying systemd, printing to stdout and writing to the
-/// log. Returns the systemd notifier for later updates.
-fn notify_ready(config: &Config) -> SystemdNotifier {
+/// log.
+fn notify_ready(config: &Config) {
     // The start has freed about 15 MB of temporary data.
     trim_heap();
-    let supervisor = SystemdNotifier::from_env();
-    supervisor.notify("READY=1");
+    systemd::notify(&[sd_notify::NotifyState::Ready]);
     // Stdout may be closed.
     let _ = writeln!(io::stdout(), "ready");
     tracing::info!(node = config.node.name, "ready");
-    supervisor
 }
 
 /// Serves the health checks, the metrics and the status page.
@@ -347,7 +346,6 @@ fn start_flow_thread(
 async fn background_tasks(
     config: &Config,
     handler: &ControlHandler,
-    supervisor: &SystemdNotifier,
     kernel: &Kernel,
     reconciler: AgentHandle,
 ) -> Infallible {
@@ -376,6 +374,6 @@ async fn background_tasks(
         never = handler.sample_tables() => never,
         never = handler.log_object_problems() => never,
         never = handler.heartbeat.beat(&handler.orchestrator.compiling_since) => never,
-        never = supervisor.run(handler) => never,
+        never = systemd::report_status(handler) => never,
     }
 }

@@ -17,7 +17,7 @@ use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::current_netns;
 use crate::datapath::shared_router::SharedRouter;
 use crate::encryption::EncryptionManager;
-use crate::health::systemd::SystemdNotifier;
+use crate::health::systemd;
 use crate::load_balancer::attraction::{Departure, is_drained};
 use crate::orchestrator::StateSnapshot;
 use crate::process::panics;
@@ -34,25 +34,21 @@ const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Announces the exit, and stops the features. Unless the agent only restarts, they move their
 /// traffic to other nodes.
-pub(super) async fn announce_exit(
-    handler: &ControlHandler,
-    supervisor: &SystemdNotifier,
-    has_failed: bool,
-) {
-    supervisor.notify("STOPPING=1");
+pub(super) async fn announce_exit(handler: &ControlHandler, has_failed: bool) {
+    systemd::notify(&[sd_notify::NotifyState::Stopping]);
     let state = handler.orchestrator.state();
     let config = state.desired.config();
     let announces = config.load_balancer.is_some() || config.bgp.is_some();
     let node = (state.cluster.as_ref()).and_then(|it| it.cluster.nodes.get(&config.node.name));
     let departure = if config.slow_path.on_exit == OnExit::Remove
         || node.is_some_and(|it| it.shutting_down)
-        || (announces && supervisor.is_host_stopping().await)
+        || (announces && systemd::is_host_stopping().await)
     {
         Some(Departure::Certain)
     } else if let Some(node) = node.filter(|it| announces && !has_failed && is_drained(it)) {
         // An autoscaler deletes the agent's pod before it removes the node.
         let restarts =
-            !node.leaving && (supervisor.is_restarting().await || is_pod_replaced(handler).await);
+            !node.leaving && (systemd::is_restarting().await || is_pod_replaced(handler).await);
         (!restarts).then_some(Departure::Possible)
     } else {
         None
@@ -84,7 +80,7 @@ fn own_pods(state: &StateSnapshot) -> impl Iterator<Item = &Pod> {
 
 /// Prepares the BGP sessions for an exit during startup.
 pub(super) async fn end_resumed_sessions(config: &Config, bgp: &BgpManager) {
-    let stops = config.bgp.is_some() && SystemdNotifier::from_env().is_host_stopping().await;
+    let stops = config.bgp.is_some() && systemd::is_host_stopping().await;
     bgp.prepare_exit(config, stops.then_some(Departure::Certain))
         .await;
 }

@@ -65,7 +65,7 @@ impl NatOffloadTask {
         if let Some(underlay) = self.underlay {
             self.router.lock().track_external_replies(underlay);
         }
-        let has_ipsec = self.ipsec.may_encrypt().await;
+        let has_ipsec = self.ipsec.may_encrypt();
         // The next check retries.
         let _ = self.translations.set_has_ipsec(has_ipsec);
     }
@@ -90,7 +90,7 @@ impl NatOffloadTask {
         let is_external = (self.router.lock()).track_external_replies(candidate.in_ifindex);
         if is_external {
             self.underlay = Some(candidate.in_ifindex);
-            if self.ipsec.may_encrypt().await {
+            if self.ipsec.may_encrypt() {
                 return Ok("NAT not offloaded: the kernel may encrypt this connection".to_owned());
             }
             self.translations.serve_external_clients()?;
@@ -126,7 +126,7 @@ impl IpsecCheck {
     /// Checks whether the kernel has any IPsec policies. This matters because the eBPF fast path
     /// would bypass those policies when it forwards the traffic of external clients. Returns `true`
     /// if the kernel cannot be queried.
-    pub(super) async fn may_encrypt(&mut self) -> bool {
+    pub(super) fn may_encrypt(&mut self) -> bool {
         match self.0 {
             Some((checked_at, encrypts)) if checked_at.elapsed() < IPSEC_CACHE_TTL => encrypts,
             _ => {

@@ -100,7 +100,7 @@ impl Handover {
                 result = Err(error);
             }
         }
-        if may_open && result.is_ok() && !self.ipsec.may_encrypt().await {
+        if may_open && result.is_ok() && !self.ipsec.may_encrypt() {
             self.hold_ports_in_conntrack().await?;
             self.table.renew_lease(LEASE)?;
         }

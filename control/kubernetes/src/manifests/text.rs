@@ -15,19 +15,7 @@ pub(super) struct Document<'a> {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. Like kubectl, it replaces invalid bytes.
 pub(super) fn decode(bytes: &[u8]) -> Cow<'_, str> {
-    let (rest, swap) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (rest, true),
-        [0xfe, 0xff, rest @ ..] => (rest, false),
-        _ => return String::from_utf8_lossy(bytes),
-    };
-    let units = rest
-        .as_chunks::<2>()
-        .0
-        .iter()
-        .map(|pair| u16::from_be_bytes(*pair));
-    let units = units.map(|unit| if swap { unit.swap_bytes() } else { unit });
-    let characters = char::decode_utf16(units).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER));
-    Cow::Owned(characters.collect())
+    encoding_rs::UTF_8.decode(bytes).0
 }
 
 /// Converts line endings to `\n` and removes byte order marks. This includes marks in the middle of

@@ -163,26 +163,11 @@ pub(super) fn printable(text: &str) -> String {
 
 /// Returns the edit distance between two names, ignoring case. A transposition counts as one edit.
 pub(super) fn edit_distance(one: &str, other: &str) -> usize {
-    let (a, b) = (one.as_bytes(), other.as_bytes());
-    // No caller distinguishes larger distances.
-    if a.len().abs_diff(b.len()) > 3 {
-        return a.len().max(b.len());
+    // No caller distinguishes larger distances, and a long name would be slow.
+    if one.len().abs_diff(other.len()) > 3 {
+        return one.len().max(other.len());
     }
-    let same = |i: usize, j: usize| a[i - 1].eq_ignore_ascii_case(&b[j - 1]);
-    let mut rows: Vec<Vec<usize>> = vec![(0..=b.len()).collect()];
-    for i in 1..=a.len() {
-        let mut row = vec![i];
-        for j in 1..=b.len() {
-            let replace = rows[i - 1][j - 1] + usize::from(!same(i, j));
-            let mut edits = replace.min(rows[i - 1][j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && same(i, j - 1) && same(i - 1, j) {
-                edits = edits.min(rows[i - 2][j - 2] + 1);
-            }
-            row.push(edits);
-        }
-        rows.push(row);
-    }
-    rows[a.len()][b.len()]
+    strsim::osa_distance(&one.to_ascii_lowercase(), &other.to_ascii_lowercase())
 }
 
 /// A mistake in an object.
