@@ -1,7 +1,13 @@
 //! Tests of tunnels that pods run themselves. The pod's kernel relies on checksum offload for the
 //! inner packets, but there is no hardware to complete those checksums.
 
-use crate::common::{AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, Pod, TestAttachMode};
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use crate::common::nat_cluster::{SERVICE, SERVICES};
+use crate::common::{
+    AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, Pod, TestAttachMode, Topology,
+};
 
 /// Creates a device in a pod with the `ip link add` arguments `args`. The device gets the addresses
 /// `172.30.SUBNET.N` and `fd00:30:SUBNET::N`.
@@ -155,5 +161,42 @@ fn pings_do_not_hide_a_tunnel_from_the_workers() {
         let echo = web.udp(far, &address, &[20; 50]);
         assert_eq!((echo.answered, echo.lost), (50, 0));
         assert!(checksums_finished(&pair) >= before + 49, "by workers");
+    }
+}
+
+/// Linux's NAT corrupts a tunnel's own UDP checksum if an inner one is offloaded, so there is none.
+#[test]
+fn a_tunnel_reaches_a_service() {
+    for mode in [TestAttachMode::FastPath, TestAttachMode::AfXdp] {
+        let cluster = Topology::nat_with(&AgentSetup {
+            workers: LONG_HEARTBEAT,
+            hooks: Some(mode),
+            more: SERVICES,
+            ..AgentSetup::default()
+        });
+        let [client, _, server] = &cluster.pods;
+        cluster.use_backends(&[server]);
+        let vxlan = "address 02:00:00:00:00:42 type vxlan id 1 srcport 40000 40001 noudpcsum";
+        let to_service = format!("{vxlan} remote {} dstport 80", SERVICE[0]);
+        add_device(client, "vx", &to_service, 1, 1);
+        add_device(server, "vx", &format!("{vxlan} dstport 8080"), 1, 2);
+        (server.namespace).run("ip link set vx address 02:00:00:00:00:43");
+        (client.namespace).run("ip neigh add 172.30.1.2 lladdr 02:00:00:00:00:43 dev vx");
+        let bind = |pod: &Pod| {
+            pod.namespace
+                .enter(|| UdpSocket::bind("0.0.0.0:5000"))
+                .unwrap()
+        };
+        let (from, to) = (bind(client), bind(server));
+        to.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        for number in 0..200 {
+            from.send_to(&[number; 100], "172.30.1.2:5000").unwrap();
+            let mut received = [0; 100];
+            assert!(
+                to.recv(&mut received).is_ok(),
+                "{mode:?} has lost datagram {number}"
+            );
+            assert_eq!(received, [number; 100]);
+        }
     }
 }

@@ -25,19 +25,24 @@ static __always_inline void set_ipv6_addresses(struct ipv6hdr *ip, const struct 
 
 // Rewrites the packet from `scratch->tuple` to `scratch->nat_tuple`, which invalidates packet
 // pointers. Returns TC_ACT_OK, TC_ACT_UNSPEC if the packet is unchanged, or TC_ACT_SHOT.
-static __always_inline int nat_rewrite(struct __sk_buff *skb, struct scratch *scratch)
+__noinline int nat_rewrite(struct __sk_buff *skb)
 {
-	__u32 is_udp = scratch->pkt.protocol == IPPROTO_UDP, is_ipv6 = scratch->pkt.is_ipv6, delta;
-	__u32 l4_offset = ETH_HLEN + (is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
-	__u32 old_ports = bpf_htons(scratch->tuple.ports[0]) |
-			  (__u32)bpf_htons(scratch->tuple.ports[1]) << 16;
-	__u32 new_ports = bpf_htons(scratch->nat_tuple.ports[0]) |
-			  (__u32)bpf_htons(scratch->nat_tuple.ports[1]) << 16;
-	// A zero UDP checksum means that there is none, and must stay zero.
-	__u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
-	__u32 csum_offset = l4_offset + (is_udp ? 6 : 16);
+	struct scratch *scratch = get_scratch();
+	__u32 is_udp, is_ipv6, l4_offset, csum_offset, old_ports, new_ports, delta;
 	void *ip, *end;
+	__u64 flags;
 
+	if (!scratch)
+		return TC_ACT_UNSPEC;
+	is_udp = scratch->pkt.protocol == IPPROTO_UDP;
+	is_ipv6 = scratch->pkt.is_ipv6;
+	l4_offset = ETH_HLEN + (is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr));
+	csum_offset = l4_offset + (is_udp ? 6 : 16);
+	old_ports = bpf_htons(scratch->tuple.ports[0]) | (__u32)bpf_htons(scratch->tuple.ports[1]) << 16;
+	new_ports = bpf_htons(scratch->nat_tuple.ports[0]) |
+		    (__u32)bpf_htons(scratch->nat_tuple.ports[1]) << 16;
+	// A zero UDP checksum means that there is none, and must stay zero.
+	flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
 	// `saddr` and `daddr` are adjacent, so one call covers both.
 	delta = bpf_csum_diff((void *)scratch->tuple.saddr, 32, (void *)scratch->nat_tuple.saddr,
 			      32, 0);
@@ -63,6 +68,35 @@ static __always_inline int nat_rewrite(struct __sk_buff *skb, struct scratch *sc
 		*(__u32 *)(ip + sizeof(struct iphdr)) = new_ports;
 	}
 	return TC_ACT_OK;
+}
+
+__noinline int swap_nat_tuples(void)
+{
+	struct scratch *scratch = get_scratch();
+	__u64 *old, *new, word;
+
+	if (!scratch)
+		return 0;
+	old = (void *)&scratch->tuple;
+	new = (void *)&scratch->nat_tuple;
+#pragma unroll
+	for (unsigned int i = 0; i < sizeof(struct flow_tuple) / sizeof(word); i++) {
+		word = old[i];
+		old[i] = new[i];
+		new[i] = word;
+	}
+	return 0;
+}
+
+// Reverts `nat_rewrite`. Returns TC_ACT_UNSPEC, or TC_ACT_SHOT.
+static __always_inline int nat_revert(struct __sk_buff *skb)
+{
+	int ret;
+
+	swap_nat_tuples();
+	ret = nat_rewrite(skb);
+	swap_nat_tuples();
+	return ret == TC_ACT_OK ? TC_ACT_UNSPEC : TC_ACT_SHOT;
 }
 
 // Updates `scratch->pkt` to the addresses and ports after NAT.
@@ -138,7 +172,7 @@ __noinline int nat_to_external(struct __sk_buff *skb, __u32 src_id)
 
 	if (!scratch)
 		return TC_ACT_UNSPEC;
-	ret = nat_rewrite(skb, scratch);
+	ret = nat_rewrite(skb);
 	if (ret != TC_ACT_OK)
 		return ret;
 	ip = (void *)(long)skb->data + ETH_HLEN;
@@ -171,14 +205,14 @@ __noinline int nat_to_node(struct __sk_buff *skb, __u32 src_id, __u32 hop_id, __
 	length = ETH_HLEN + scratch->pkt.length;
 	if (skb->len > length && bpf_skb_change_tail(skb, length, 0))
 		return TC_ACT_UNSPEC;
-	ret = nat_rewrite(skb, scratch);
+	ret = nat_rewrite(skb);
 	if (ret != TC_ACT_OK)
 		return ret;
 	if (src_id == UNDERLAY_PORT)
 		trace_as_host_packet(skb, scratch);
 	ret = encap_and_redirect(skb, &scratch->pkt, src_id, &egress, mode);
-	// The packet is already rewritten, so the kernel would take it for another connection.
-	return ret == TC_ACT_UNSPEC ? TC_ACT_SHOT : ret;
+	// Only the kernel can encapsulate a packet of a pod's own tunnel, and it applies the NAT itself.
+	return ret == TC_ACT_UNSPEC ? nat_revert(skb) : ret;
 }
 
 // Applies NAT, and delivers the packet to a local pod.
@@ -190,7 +224,7 @@ __noinline int nat_to_pod(struct __sk_buff *skb, __u32 src_id, __u32 dst_id)
 
 	if (!scratch || !dst.port)
 		return TC_ACT_UNSPEC;
-	ret = nat_rewrite(skb, scratch);
+	ret = nat_rewrite(skb);
 	if (ret != TC_ACT_OK)
 		return ret;
 	nat_update_info(scratch);
