@@ -5,14 +5,14 @@ mod capacity;
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{Shutdown, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::Value;
-use socket2::Socket;
+use socket2::{Socket, TcpKeepalive};
 use viaduct_api::flows::Flows;
 
 use crate::common::Transport::{Tcp, Udp};
@@ -281,6 +281,36 @@ fn closed_connections_leave_the_table_and_idle_ones_stay() {
     idle.iter().for_each(Pair::check);
     cluster.0.pods[0].namespace.run("ip link delete eth0");
     wait_for("the pod's flows to go", || !(10_000..10_008).any(has_port));
+}
+
+#[test]
+fn a_half_closed_connection_outlives_the_dnated_one_that_had_its_port() {
+    let cluster = Cluster::start(None);
+    let ([client, _, _, far], node) = (&cluster.0.pods, &cluster.0.nodes[0].namespace);
+    let [own, vip] = [&*far.v4(), SERVICES[1][0]].map(|it| socket_address(it, PORT));
+    let open = |port, to| Pair::open(Tcp, (client, port), (far, own), to);
+    // The client closes first, so that the server keeps no socket.
+    let close = |Pair([server, client]): Pair| {
+        drop(client);
+        assert_eq!((&server).read(&mut [0]).ok(), Some(0));
+    };
+    // Conntrack would take a tail loss probe, which repeats the FIN, for the server's FIN.
+    (client.namespace).run("sysctl -w net.ipv4.tcp_early_retrans=0");
+    let [dnated, direct] = [vip, own].map(|to| open(10_000, to));
+    close(dnated);
+    direct.0[1].shutdown(Shutdown::Write).unwrap();
+    assert_eq!((&direct.0[0]).read(&mut [0]).ok(), Some(0));
+    node.run("sysctl -w net.netfilter.nf_conntrack_tcp_timeout_time_wait=2");
+    for later in [11_000, 11_001] {
+        close(open(later, own));
+        wait_for("the sweep", || !cluster.is_in_table(later));
+    }
+
+    // A keepalive probe is the only packet that the client can send first.
+    let second = Duration::from_secs(1);
+    (direct.0[1].set_tcp_keepalive(&TcpKeepalive::new().with_time(second))).unwrap();
+    sleep(2 * second);
+    direct.send_from(0);
 }
 
 /// The server may connect to the client, so its next segment would be allowed as a new flow.

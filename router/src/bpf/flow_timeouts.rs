@@ -63,8 +63,7 @@ impl FlowTimeouts {
     }
 
     fn of_connection(&self, entry: &FlowEntry) -> u32 {
-        match entry.states() {
-            _ if entry.direct_state == END_OPEN => self.established,
+        let own = match entry.states() {
             [_, END_DONE | END_RESET] if entry.owner == 0 => UNOWNED_CLOSED,
             [_, END_RESET] if entry.direct_state == 0 => self.reset,
             [_, END_DONE | END_RESET] => self.closed,
@@ -73,6 +72,12 @@ impl FlowTimeouts {
             [0, _] | [_, END_SYN] => self.handshake,
             [_, END_FIN] => self.half_closed,
             _ => self.established,
+        };
+        // The entry sees only the client's packets of a direct flow, whose server may still send.
+        match entry.direct_state {
+            END_OPEN => self.established,
+            END_FIN => own.max(self.half_closed),
+            _ => own,
         }
     }
 
