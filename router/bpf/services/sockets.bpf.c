@@ -221,14 +221,16 @@ static __always_inline bool select_backend(struct bpf_sock_addr *ctx, const stru
 }
 
 // Returns whether another socket can be bound to this one's port. If both got the same backend,
-// the second connect() would fail, whereas DNAT changes a source port. Needs Linux 6.1.
+// the second connect() would fail, whereas DNAT changes a source port. Before Linux 6.1 the options
+// cannot be read, so any bound port counts.
 static __always_inline bool may_share_port(struct bpf_sock_addr *ctx)
 {
 	int reuses_address = 0, reuses_port = 0;
 
 	if (!ctx->sk->src_port)
 		return false;
-	bpf_getsockopt(ctx, SOL_SOCKET, SO_REUSEADDR, &reuses_address, sizeof(int));
+	if (bpf_getsockopt(ctx, SOL_SOCKET, SO_REUSEADDR, &reuses_address, sizeof(int)))
+		return true;
 	bpf_getsockopt(ctx, SOL_SOCKET, SO_REUSEPORT, &reuses_port, sizeof(int));
 	return reuses_address || reuses_port;
 }
