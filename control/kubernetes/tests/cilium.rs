@@ -402,6 +402,26 @@ fn only_admitted_policies_copy_endpoints() {
 }
 
 #[test]
+fn a_policy_whose_references_grow_displaces_no_other() {
+    let with_first = |first: &str| {
+        let services = [first, "big", "big", "big", "big"].into_iter().enumerate();
+        let policies = services.map(|(number, service)| {
+            let rule = "{toServices: [{k8sService: {serviceName: %}}]}".replace('%', service);
+            egress(&rule).replace("one", &format!("p{number}"))
+        });
+        with_big_service(&policies.collect::<String>(), "shop", 24_000)
+    };
+    let mut admission = Admission::resume(with_first("missing"));
+    for _ in 0..2 {
+        let mut cluster = with_first("big");
+        admission.apply(&mut cluster);
+        let refused = cluster.refused_policies().map(|it| it.object.to_string());
+        assert_eq!(refused.collect::<Vec<_>>(), ["CiliumNetworkPolicy shop/p0"]);
+        admission = Admission::resume(cluster);
+    }
+}
+
+#[test]
 fn another_namespace_cannot_get_a_policy_refused() {
     let all = "[{toServices: [{k8sServiceSelector: {selector: {}}}]}]";
     for (spec, peers) in [
