@@ -15,7 +15,7 @@ use viaduct_model::{Cluster, Problem};
 
 use super::cache::{CachedKinds, ManifestCache};
 use super::cluster_ips::{self, Assigned};
-use super::content::{WRITE_TIMEOUT, read_complete};
+use super::content::{WRITE_TIMEOUT, age, read_complete};
 use super::endpoint_slices::generate_slices;
 use super::file::{FileContext, ManifestFile, suggests_policy};
 use super::isolation::Isolation;
@@ -26,6 +26,7 @@ use super::stamp::{Stamp, stamp};
 use super::store::{Key, ManifestStore};
 use super::text;
 use super::tree::printable;
+use super::writes::WriteWatch;
 use crate::state::ClusterState;
 
 /// The maximum number of directory polls for which the objects of a deleted manifest file stay in
@@ -85,6 +86,7 @@ pub struct Manifests {
     loaded: BTreeMap<String, Stamp>,
     /// The files that are still being written, and since when.
     incomplete: BTreeMap<String, Instant>,
+    writes: WriteWatch,
     /// The number of polls for which the objects of deleted files have been kept, in case the files
     /// were only renamed.
     rename_polls: u32,
@@ -122,6 +124,7 @@ impl Manifests {
             seen: None,
             loaded: BTreeMap::new(),
             incomplete: BTreeMap::new(),
+            writes: WriteWatch::new(),
             rename_polls: 0,
             has_history: restored.is_complete && !restored.lacks_kinds,
             lacks_kinds: restored.lacks_kinds,
@@ -136,6 +139,7 @@ impl Manifests {
     /// Polls the manifest directory. A modified file is read once it has stayed unchanged between
     /// two polls, and its writer has closed it. Returns whether [`Self::state`] might have changed.
     pub(crate) fn poll(&mut self) -> bool {
+        self.writes.poll(&self.directory.path);
         let mut others = Vec::new();
         let found = list(&self.directory.path, &self.files, &mut others);
         let error = found.as_ref().err().map(ToString::to_string);
@@ -190,7 +194,10 @@ impl Manifests {
         let has_history = self.has_history || (self.files.contains_key(name) && !self.lacks_kinds);
         let since = self.incomplete.remove(name);
         let waited = since.map_or(Duration::ZERO, |it| it.elapsed());
-        let bytes = if let Some(bytes) = read_complete(path, waited).transpose() {
+        // A file server's clock may be wrong, so a last good version waits for the whole timeout.
+        let is_overdue = waited >= WRITE_TIMEOUT || !has_history && age(path) >= WRITE_TIMEOUT;
+        let read = read_complete(path, stamp, self.writes.take(path), is_overdue);
+        let bytes = if let Some(bytes) = read.transpose() {
             bytes
         } else {
             (self.incomplete).insert(name.to_owned(), since.unwrap_or_else(Instant::now));

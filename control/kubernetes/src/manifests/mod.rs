@@ -2,7 +2,7 @@
 //!
 //! | Step | Modules |
 //! |---|---|
-//! | Parse | `content`, `text`, `yaml`, `tree` |
+//! | Parse | `content`, `writes`, `text`, `yaml`, `tree` |
 //! | Validate and decode | `reader`, `kinds`, `schema`, `policy_schema`, `fields`, `decode` |
 //! | Fail closed | `file`, `intent`, `isolation`, `cilium`, `cache` |
 //! | Merge | `directory`, `store`, `cluster_ips`, `ip_families`, `endpoint_slices` |
@@ -34,6 +34,7 @@ mod stamp;
 mod store;
 mod text;
 mod tree;
+mod writes;
 mod yaml;
 
 use viaduct_model::{Cluster, NotEnforced, ObjectRef};
