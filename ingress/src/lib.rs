@@ -47,7 +47,7 @@ use tokio::time::{sleep, timeout_at};
 use viaduct_api::ingress::{HttpRequest, ProblemReport, RequestOutcome, RouteReport};
 use viaduct_config::IngressBehavior;
 use viaduct_kubernetes::{ClusterState, EventProblem, GatewayUpdates};
-use viaduct_model::{Cluster, INGRESS_SERVICE, ObjectName, Problem};
+use viaduct_model::{INGRESS_SERVICE, ObjectName, Problem};
 use viaduct_process::access::Access;
 
 use self::backend::external_name;
@@ -316,9 +316,11 @@ impl IngressProxy {
         explain::explain(&self.shared.table.load(), request)
     }
 
-    /// Compiles `cluster` and swaps in the new routing table.
-    fn reload(&self, cluster: &Cluster) {
+    /// Compiles the objects and swaps in the new routing table.
+    fn reload(&self, state: &ClusterState) {
         let mut compiler = self.compiler.lock().unwrap_or_else(PoisonError::into_inner);
+        compiler.claims.expire_restored(state);
+        let cluster = &*state.cluster;
         let options = &self.shared.options;
         let output = compiler.compile_and_publish(cluster, options, |it| {
             it.warnings.extend(compile::orphans(cluster));
@@ -390,7 +392,7 @@ impl IngressProxy {
             () = &mut shutdown => return Ok(()),
         }
         let mut state = cluster.borrow_and_update().clone();
-        self.reload(&state.cluster);
+        self.reload(&state);
         let mut listeners = OpenPorts::new(Arc::clone(&serving));
         for (socket, port) in [http, https].into_iter().zip(ports) {
             listeners.add(port, listen(socket).map_err(listen_error(port))?);
@@ -411,7 +413,7 @@ impl IngressProxy {
                 let began = Instant::now();
                 if changed {
                     // Keeps the compilation from blocking other tasks.
-                    tokio::task::block_in_place(|| self.reload(&new.cluster));
+                    tokio::task::block_in_place(|| self.reload(&new));
                 }
                 listeners.sync(&self.shared.table.load());
                 state = new;

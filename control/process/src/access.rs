@@ -73,6 +73,9 @@ fn read_token(config: &MetricsConfig) -> Result<Option<String>, String> {
     let configured = config.token_file.as_deref();
     let path = configured.unwrap_or(Path::new(DEFAULT_TOKEN_FILE));
     let why = match fs::read_to_string(path) {
+        Ok(text) if !text.trim().bytes().all(|it| matches!(it, b' '..=b'~')) => {
+            "it is not one line of ASCII, without a byte order mark".to_owned()
+        }
         Ok(text) if text.trim().len() >= MIN_TOKEN_LENGTH => {
             return Ok(Some(text.trim().to_owned()));
         }

@@ -1,15 +1,17 @@
 //! Limits the addresses to which an Ingress's `auth-url` can make the proxy send requests.
 //!
 //! Network policies admit the proxy to the backends of all namespaces, so it must not lend that
-//! access to a tenant. Addresses are checked after DNS resolution, for each request.
+//! access to a tenant. Addresses are checked after DNS resolution, for each request. The same consent
+//! admits a backend's endpoint in another namespace.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_model::{Cluster, ObjectName, Service};
+use viaduct_model::{Cluster, EndpointSlice, ObjectName, Protocol, Service};
 
+use super::address_owners::AddressOwners;
 use super::external_name::{InternalAddresses, is_local, own_addresses};
 use crate::ProxyOptions;
 
@@ -21,20 +23,22 @@ enum Audience {
 }
 
 impl Audience {
-    fn new(name: &ObjectName, service: &Service, options: &ProxyOptions) -> Self {
+    /// A Service with foreign endpoints cannot consent for them, so only the operator opens it.
+    fn new(name: &ObjectName, service: &Service, options: &ProxyOptions, is_foreign: bool) -> Self {
         // Every client can reach the proxy's own listeners.
         let is_proxy = *name == options.service
             || name.namespace == options.service.namespace && service.gateway.is_some();
         let listed = service.auth_clients.as_deref();
         let listed = listed.unwrap_or_default().split([',', ' ', '\n']);
         let listed: BTreeSet<Box<str>> = listed.chain([&*name.namespace]).map(Into::into).collect();
-        if is_proxy
-            || listed.contains("*")
-            || options.behavior.auth_services.contains(&name.to_string())
-        {
-            return Self::All;
+        let is_open = is_proxy || options.behavior.auth_services.contains(&name.to_string());
+        if is_foreign && !is_open {
+            Self::Listed(BTreeSet::new())
+        } else if is_open || listed.contains("*") {
+            Self::All
+        } else {
+            Self::Listed(listed)
         }
-        Self::Listed(listed)
     }
 
     fn admits(&self, namespace: &str) -> bool {
@@ -43,6 +47,19 @@ impl Audience {
             Self::Listed(all) => all.contains(namespace),
         }
     }
+}
+
+fn has_foreign_endpoint(
+    namespace: &str,
+    slice: &EndpointSlice,
+    owners: &AddressOwners<'_>,
+) -> bool {
+    // A slice may have no ports.
+    let ports = slice.ports.iter().map(|it| (it.protocol, it.port));
+    ports.chain([(Protocol::Tcp, 0)]).any(|(protocol, port)| {
+        let mut all = slice.endpoints.iter();
+        all.any(|it| owners.is_foreign(namespace, SocketAddr::new(it.address, port), protocol))
+    })
 }
 
 /// The destinations of authentication requests that each namespace may use.
@@ -59,7 +76,16 @@ pub(crate) struct AuthReach {
 
 impl AuthReach {
     /// Indexes the Services and their endpoints. The proxy listens on `ports`.
-    pub(crate) fn new(cluster: &Cluster, options: &ProxyOptions, ports: &[u16]) -> Self {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        options: &ProxyOptions,
+        owners: &AddressOwners<'_>,
+        ports: &[u16],
+    ) -> Self {
+        let foreign: HashSet<_> = (cluster.slices.iter())
+            .filter(|(name, it)| has_foreign_endpoint(&name.namespace, it, owners))
+            .map(|(name, it)| (&*name.namespace, &*it.service))
+            .collect();
         let mut services = HashMap::new();
         let mut sockets = HashMap::<_, Vec<_>>::new();
         let mut add = |address: IpAddr, port: Option<u16>, audience: &Arc<Audience>| {
@@ -67,7 +93,8 @@ impl AuthReach {
             all.push(Arc::clone(audience));
         };
         for (name, service) in &cluster.services {
-            let audience = Arc::new(Audience::new(name, service, options));
+            let is_foreign = foreign.contains(&(&*name.namespace, &*name.name));
+            let audience = Arc::new(Audience::new(name, service, options, is_foreign));
             for address in &service.addresses {
                 add(*address, None, &audience);
             }

@@ -38,7 +38,10 @@ impl InternalAddresses {
                 all.extend(&it.external);
             }
         }
-        if cluster.nodes.is_empty() || cluster.nodes.values().any(|it| it.prefixes.is_empty()) {
+        let lacks_prefixes =
+            cluster.nodes.is_empty() || cluster.nodes.values().any(|it| it.prefixes.is_empty());
+        // Manifest files need no Pods.
+        if lacks_prefixes && cluster.pods.is_empty() {
             let endpoints = cluster.slices.values().flat_map(|it| &it.endpoints);
             all.extend(endpoints.filter(|it| it.pod.is_some()).map(|it| it.address));
         }

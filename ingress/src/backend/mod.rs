@@ -1,5 +1,6 @@
 //! Backends, their endpoints, and load balancing among the endpoints.
 
+pub(crate) mod address_owners;
 pub(crate) mod auth_reach;
 pub(crate) mod external_name;
 pub(crate) mod resolver;

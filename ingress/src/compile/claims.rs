@@ -6,11 +6,14 @@
 //! replicas and later processes find it. With manifest files, it is saved in a file.
 
 use std::collections::HashMap;
+use std::fs::File;
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io, mem};
 
 use serde::{Deserialize, Serialize};
+use viaduct_kubernetes::ClusterState;
 
 /// The format version of the file.
 const VERSION: u32 = 1;
@@ -23,6 +26,9 @@ pub(super) struct Claim {
     /// The rank that an object's status records. Of two competing claims, the lower rank is older.
     #[serde(skip)]
     pub(super) rank: Option<u32>,
+    /// Whether the claim comes from the file, and its object may be in a manifest that is unread.
+    #[serde(skip)]
+    pub(super) is_restored: bool,
 }
 
 /// Claims, oldest first.
@@ -30,8 +36,8 @@ pub(super) struct Claim {
 pub(super) struct ClaimOrder(pub(super) Vec<Claim>);
 
 impl ClaimOrder {
-    /// Keeps only the `current` claims, and appends the new ones in the given order. Claims with a
-    /// rank precede all others.
+    /// Keeps only the `current` and the restored claims, and appends the new ones in the given
+    /// order. Claims with a rank precede all others.
     pub(super) fn update(&mut self, current: Vec<Claim>) {
         let key = |it: &Claim| (Arc::clone(&it.namespace), Arc::clone(&it.name));
         let mut ranks = HashMap::<_, Option<u32>>::with_capacity(current.len());
@@ -41,9 +47,15 @@ impl ClaimOrder {
         }
         let all = mem::take(&mut self.0).into_iter().chain(current);
         let all = all.filter_map(|it| {
-            // The rank outlives its object, for a namespace that replaces one object with another.
-            let rank = ranks.remove(&key(&it))?.or(it.rank);
-            Some(Claim { rank, ..it })
+            let Some(rank) = ranks.remove(&key(&it)) else {
+                return it.is_restored.then_some(it);
+            };
+            Some(Claim {
+                // The rank outlives its object, which the namespace may replace with another.
+                rank: rank.or(it.rank),
+                is_restored: false,
+                ..it
+            })
         });
         self.0 = all.collect();
         // All replicas must break a tie of ranks in the same way.
@@ -75,13 +87,38 @@ impl Claims {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             bytes => serde_json::from_slice(&bytes?)?,
         };
-        match stored.version {
-            VERSION => Ok(stored.claims),
-            other => Err(io::Error::other(format!("its version {other} is unknown"))),
+        if stored.version != VERSION {
+            let text = format!("its version {} is unknown", stored.version);
+            return Err(io::Error::other(text));
+        }
+        let mut claims = stored.claims;
+        claims.mark_restored(true);
+        Ok(claims)
+    }
+
+    /// Lets the restored claims without an object expire, unless a mistake in a manifest may hide
+    /// their objects. The proxy has no last good version of those after a start.
+    pub(crate) fn expire_restored(&mut self, state: &ClusterState) {
+        let mut ignored = state.object_problems.iter();
+        let may_hide = ignored.any(|it| {
+            let kind = &*it.object.kind;
+            it.effect == "the object is ignored"
+                && (kind.starts_with("Ingress")
+                    || kind.starts_with("Gateway")
+                    || kind == "ListenerSet")
+        });
+        if state.problems.is_empty() && !may_hide {
+            self.mark_restored(false);
         }
     }
 
-    /// Replaces the file atomically, unless it already holds these claims.
+    fn mark_restored(&mut self, is_restored: bool) {
+        for claim in self.hosts.0.iter_mut().chain(&mut self.ports.0) {
+            claim.is_restored = is_restored;
+        }
+    }
+
+    /// Replaces the file atomically and durably, unless it already holds these claims.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         let bytes = serde_json::to_vec(&StoredClaims {
             version: VERSION,
@@ -91,8 +128,11 @@ impl Claims {
             return Ok(());
         }
         let new = path.with_extension("new");
-        fs::write(&new, bytes)?;
-        fs::rename(new, path)
+        let mut file = File::create(&new)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        fs::rename(new, path)?;
+        File::open(path.parent().unwrap_or(path))?.sync_all()
     }
 }
 

@@ -17,6 +17,7 @@ mod route_status;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -24,8 +25,8 @@ use serde_json::Value;
 use viaduct_api::migrate::IngressGrants;
 use viaduct_kubernetes::GatewayWriteTarget;
 use viaduct_model::{
-    Cluster, EndpointIndex, GATEWAY_API, ObjectName, ObjectRef, Problem, Protocol,
-    ServiceDnsTarget, ServicePortRef,
+    AUTH_CLIENTS_ANNOTATION, Cluster, EndpointIndex, GATEWAY_API, ObjectName, ObjectRef, Problem,
+    Protocol, ServiceDnsTarget, ServicePortRef,
 };
 
 use self::certificates::CertificateCache;
@@ -36,6 +37,8 @@ use self::policies::{BackendTlsCache, BackendTlsPolicies};
 pub use viaduct_model::GATEWAY_CONTROLLER;
 
 use crate::ProxyOptions;
+use crate::backend::address_owners::AddressOwners;
+use crate::backend::auth_reach::AuthReach;
 use crate::backend::external_name::{InternalAddresses, NameFaults};
 use crate::backend::{self, EndpointRegistry, ServiceBackend};
 use crate::table::RoutingTable;
@@ -115,6 +118,12 @@ type BackendKey = (ObjectName, String, RequiredProtocol);
 /// Resolves Service ports to backends. Each port is resolved only once per compilation.
 struct BackendResolver<'a> {
     cluster: &'a Cluster,
+    options: &'a ProxyOptions,
+    owners: AddressOwners<'a>,
+    /// The consent to foreign endpoints, which is indexed when the first is found.
+    consent: Option<AuthReach>,
+    /// The problems of Services with refused endpoints.
+    problems: Vec<Problem>,
     policies: BackendTlsPolicies<'a>,
     endpoint_index: EndpointIndex<'a>,
     endpoints: &'a EndpointRegistry,
@@ -142,6 +151,10 @@ impl TableCompiler {
             now: Timestamp::now(),
             backends: BackendResolver {
                 cluster,
+                options,
+                owners: AddressOwners::new(cluster, options),
+                consent: None,
+                problems: Vec::new(),
                 policies: BackendTlsPolicies::from_cluster(cluster, &mut self.tls_configs),
                 endpoint_index: EndpointIndex::new(cluster),
                 endpoints: &self.endpoints,
@@ -165,6 +178,7 @@ impl TableCompiler {
         let routes = compilation.gateways(ports);
         compilation.limit_auth_urls(auth_urls);
         compilation.update_policy_statuses();
+        (compilation.output.problems).append(&mut compilation.backends.problems);
         publish(&mut compilation.output);
         for route in routes {
             compilation.update_route_status(&route);
@@ -198,6 +212,36 @@ fn gateway_object(kind: &str, name: &ObjectName, uid: &str) -> ObjectRef {
 }
 
 impl BackendResolver<'_> {
+    /// Removes and reports the endpoints that lead to another namespace without its consent.
+    fn refuse_foreign(
+        &mut self,
+        service: &ObjectName,
+        all: &mut Vec<SocketAddr>,
+        protocol: Protocol,
+    ) {
+        let namespace = &service.namespace;
+        let mut refused = None;
+        all.retain(|at| {
+            let index = || AuthReach::new(self.cluster, self.options, &self.owners, &[]);
+            let is_permitted = !self.owners.is_foreign(namespace, *at, protocol)
+                || (self.consent.get_or_insert_with(index)).permits(namespace, *at);
+            refused = refused.or((!is_permitted).then_some(*at));
+            is_permitted
+        });
+        self.problems.extend(refused.map(|at| {
+            Problem::new(
+                ObjectRef::new("v1", "Service", service.clone()),
+                "endpoints",
+                format!("{at} belongs to a Service, or to another namespace's pod"),
+                "the ingress does not use such endpoints",
+                format!(
+                    "list {namespace} in the annotation {AUTH_CLIENTS_ANNOTATION} of the target's \
+                     Service, or that Service in `auth_services` of [ingress]"
+                ),
+            )
+        }));
+    }
+
     /// Returns the backend for a Service port, with an error message if the Service or port does
     /// not exist.
     fn resolve(
@@ -229,7 +273,8 @@ impl BackendResolver<'_> {
                 format!("there is no Service {:?}", service.name)
             }
         });
-        let resolved = resolved.unwrap_or_default();
+        let mut resolved = resolved.unwrap_or_default();
+        self.refuse_foreign(service, &mut resolved.endpoints, protocol);
         let tls = self.policies.for_port(service, &resolved.port).transpose();
         // If the TLS policy is unusable, drop all endpoints rather than connect without TLS.
         let endpoints = resolved.endpoints.into_iter().filter(|_| tls.is_ok());

@@ -85,9 +85,14 @@ fn port_owners(all: &[GatewayState<'_>], claims: &mut ClaimOrder) -> HashMap<u16
             namespace: Arc::clone(&served.name.namespace),
             name: port.to_string().into(),
             rank: None,
+            is_restored: false,
         })
     });
-    claims.update(current.collect());
+    let current: Vec<_> = current.collect();
+    // The GatewayClass may be missing for a moment.
+    if !current.is_empty() {
+        claims.update(current);
+    }
     let newest_first = claims.0.iter().rev();
     newest_first
         .filter_map(|it| Some((it.name.parse().ok()?, Arc::clone(&it.namespace))))

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::fs;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -17,7 +17,7 @@ use viaduct_api::ingress::{
     IngressProblems, IngressRequest, IngressRoutes, SOCKET_DIRECTORY, UrlExplanation,
 };
 use viaduct_api::socket::{ControlReply, ControlRequest, ControlSocket};
-use viaduct_config::{Config, IngressConfig, KubernetesConfig};
+use viaduct_config::{Config, IngressConfig, KubernetesConfig, RuntimeConfig};
 use viaduct_ingress::{IngressProxy, ProxyOptions};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WebScope};
 use viaduct_model::{INGRESS_SERVICE, ObjectName};
@@ -29,6 +29,8 @@ use viaduct_process::signals::ShutdownSignals;
 /// The TCP port for the proxy's metrics, which is the status page's port plus one. The metrics port
 /// is bound on the addresses in the `[metrics]` configuration section.
 const METRICS_PORT: u16 = 7953;
+/// The counterpart of the default runtime directory that survives a reboot.
+const STATE_DIRECTORY: &str = "/var/lib/viaduct";
 
 /// Serves requests until SIGTERM or SIGINT.
 ///
@@ -59,7 +61,8 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
                 gateways: ingress_config.gateway_api,
             }),
             counters: Arc::default(),
-            all_pods: false,
+            // An EndpointSlice must not route to another namespace's pod.
+            all_pods: true,
             cilium_policies: false,
             egress_gateways: false,
             host_policies: false,
@@ -124,11 +127,25 @@ fn proxy_options(config: &Config, ingress_config: &IngressConfig) -> ProxyOption
             Some(KubernetesConfig::Servers { state, .. }) => state.clone(),
             _ => "/var/tmp".into(),
         },
-        owners_file: matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_))).then(|| {
-            let directory = config.runtime.directory.join(SOCKET_DIRECTORY);
-            directory.join(format!("{}.owners", config.node.name))
-        }),
+        owners_file: matches!(config.kubernetes, Some(KubernetesConfig::Manifests(_)))
+            .then(|| owners_directory(config).join(format!("{}.owners", config.node.name))),
     }
+}
+
+/// Returns the directory for the owners of hosts and ports. A proxy with a runtime directory of its
+/// own writes nothing outside that.
+fn owners_directory(config: &Config) -> PathBuf {
+    if config.runtime.directory == RuntimeConfig::default().directory {
+        let directory = Path::new(STATE_DIRECTORY).join(SOCKET_DIRECTORY);
+        match fs::create_dir_all(&directory) {
+            Ok(()) => return directory,
+            Err(error) => tracing::warn!(
+                "cannot create {}, so a reboot gives hosts to the oldest objects: {error}",
+                directory.display()
+            ),
+        }
+    }
+    config.runtime.directory.join(SOCKET_DIRECTORY)
 }
 
 fn socket_path(config: &Config) -> anyhow::Result<PathBuf> {

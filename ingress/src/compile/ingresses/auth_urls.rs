@@ -46,7 +46,8 @@ impl Compilation<'_> {
             return;
         }
         let ports: Vec<_> = self.output.table.ports.keys().copied().collect();
-        self.output.table.auth_reach = AuthReach::new(self.cluster, self.options, &ports);
+        let owners = &self.backends.owners;
+        self.output.table.auth_reach = AuthReach::new(self.cluster, self.options, owners, &ports);
         for url in urls {
             if let Some([cause, effect, fix]) = self.auth_refusal(&url) {
                 let field = "metadata.annotations[nginx.ingress.kubernetes.io/auth-url]";

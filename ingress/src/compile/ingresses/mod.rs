@@ -30,7 +30,7 @@ pub(super) use self::nginx::RateLimitStates;
 use self::nginx::{NginxAnnotations, ParseContext};
 use self::ownership::HostOwners;
 use self::paths::Neighbours;
-use self::source::IngressSource;
+use self::source::{IngressSource, is_wide};
 use self::tls::TlsHosts;
 use super::claims::ClaimOrder;
 use super::policies::BackendTlsCache;
@@ -51,7 +51,8 @@ fn is_ours(cluster: &Cluster, ingress: &Ingress) -> bool {
 }
 
 /// Returns the hosts whose requests stay within the namespace of `source`: those of its rules, and
-/// those of its `tls` entries, unless only other namespaces have rules for them.
+/// those of its `tls` entries, unless only other namespaces have rules for them. A wildcard under
+/// `tls` counts only for a default backend.
 fn own_hosts<'a>(
     source: &IngressSource<'a>,
     with_rules: &BTreeMap<String, BTreeSet<&Arc<str>>>,
@@ -60,6 +61,7 @@ fn own_hosts<'a>(
     let only_tls = only_tls.map(String::as_str).filter(|it| {
         let namespaces = with_rules.get(&it.to_ascii_lowercase());
         !source.refused.contains(&Some(*it))
+            && (!is_wide(it) || source.ingress.default.is_some())
             && namespaces.is_none_or(|all| all.contains(&source.object.name.namespace))
     });
     let named = source.hosts().into_iter().flatten();
@@ -103,10 +105,12 @@ impl Compilation<'_> {
             .into_iter()
             .partition(|it| it.nginx.canary.is_some());
         self.deny_passthrough_conflicts(&mut sources, &canaries);
-        let mut neighbours = Neighbours::new(&sources, &canaries);
+        let mut neighbours = Neighbours::new(&sources, &canaries, &owners);
         let (mut tls, mut listener) = (TlsHosts::default(), ListenerRoutes::default());
         self.add_default_certificate(&mut tls);
-        for source in sources.iter().chain(&canaries) {
+        let all = sources.iter().chain(&canaries);
+        let (guests, others): (Vec<_>, Vec<_>) = all.partition(|it| owners.is_guest(it));
+        for source in others.into_iter().chain(guests) {
             self.add_tls(source, &mut tls);
         }
         self.apply_wide_tls(&owners, &mut tls);

@@ -3,8 +3,7 @@
 //! A *name* is a host in lowercase, a wildcard, or the empty string, which stands for the rules
 //! without a host and the default backend of unknown hosts. The first namespace to claim a name owns
 //! it. The owner of a wildcard also reserves the matching hosts that are claimed later. A wildcard
-//! under `tls` takes no requests, so it is a claim of its own (`tls:*.example`), which never
-//! conflicts and only dates the entry. A refused claim earns no place in the order.
+//! under `tls` takes no requests, so it claims nothing. A refused claim earns no place in the order.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -15,9 +14,6 @@ use super::source::{IngressSource, is_wide, name_of, wildcard_of, www_alias};
 use super::status::recorded_ranks;
 use crate::compile::Compilation;
 use crate::compile::claims::{Claim, ClaimOrder};
-
-/// The prefix of the claim of a wildcard under `tls`.
-const TLS: &str = "tls:";
 
 /// The kinds of claim, in their order among Ingresses of the same age.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,9 +59,6 @@ fn claims_of(source: &IngressSource<'_>) -> BTreeMap<Arc<str>, ClaimKind> {
     let entries = ingress.certificates.iter();
     for host in entries.flat_map(|it| source.hosts_of(it)).flatten() {
         let name = name_of(Some(host));
-        if is_wide(&name) {
-            all.insert([TLS, &name].concat().into(), ClaimKind::Wide);
-        }
         // A default backend also serves the hosts under `tls`.
         if !is_wide(&name) || ingress.default.is_some() {
             names.push(name);
@@ -107,6 +100,7 @@ impl<'a> HostOwners<'a> {
                     namespace,
                     rank: rank_of(&name),
                     name,
+                    is_restored: false,
                 };
                 current.push((ingress.created, kind, claim));
             }
@@ -130,7 +124,7 @@ impl<'a> HostOwners<'a> {
                 tenancy.owner = Some(Arc::clone(&claim.namespace));
             }
         }
-        (order.0).retain(|it| it.name.starts_with(TLS) || owners.permits(&it.name, &it.namespace));
+        (order.0).retain(|it| owners.permits(&it.name, &it.namespace));
         for (position, (claim, rank)) in order.0.iter().zip(ranks(&order.0)).enumerate() {
             let tenancy = owners.names.entry(Arc::clone(&claim.name)).or_default();
             let holder = Holder { position, rank };
@@ -142,9 +136,6 @@ impl<'a> HostOwners<'a> {
     /// Returns whether a claim may become the owner's, given the owners of all older claims.
     fn is_eligible(&self, claim: &Claim) -> bool {
         let (name, namespace) = (&*claim.name, &*claim.namespace);
-        if name.starts_with(TLS) {
-            return false;
-        }
         let wildcard = wildcard_of(name).filter(|it| self.owner(it).is_some());
         self.is_granted(name, namespace)
             || !self.granted.contains_key(name)
@@ -186,13 +177,37 @@ impl<'a> HostOwners<'a> {
     }
 
     /// Returns the position of the owner's claim to `name`.
-    pub(super) fn position(&self, name: &str) -> Option<usize> {
+    fn position(&self, name: &str) -> Option<usize> {
         Some(self.holder(name, self.owner(name)?)?.position)
     }
 
-    /// Returns the position of the claim of a `tls` entry for `wildcard`.
-    pub(super) fn tls_position(&self, wildcard: &str, namespace: &str) -> Option<usize> {
-        Some(self.holder(&[TLS, wildcard].concat(), namespace)?.position)
+    /// Returns whether the `tls` entries of `namespace` for a wildcard or for any host apply to
+    /// `name`. The requests for a name without an owner go to the owner of the empty name.
+    pub(super) fn accepts_wide_tls(&self, name: &str, namespace: &str) -> bool {
+        if self.owner(name).is_none() {
+            return self.owner("").is_none()
+                || self.permits("", namespace)
+                || self.is_granted(name, namespace);
+        }
+        let has_reserved = wildcard_of(name).is_some_and(|wildcard| {
+            self.owner(&wildcard).is_some_and(|it| **it == *namespace)
+                && self.position(&wildcard) < self.position(name)
+        });
+        has_reserved || self.permits(name, namespace)
+    }
+
+    /// Returns whether `namespace` owns `name`, and another namespace uses it too.
+    pub(super) fn has_guests(&self, name: &str, namespace: &str) -> bool {
+        let tenancy = self.names.get(name);
+        tenancy.is_some_and(|it| it.holders.len() > 1 && it.owner.as_deref() == Some(namespace))
+    }
+
+    /// Returns whether `source` uses an exact host that another namespace owns.
+    pub(super) fn is_guest(&self, source: &IngressSource<'_>) -> bool {
+        let namespace = &source.object.name.namespace;
+        source.claims.iter().any(|it| {
+            !is_wide(it) && self.owner(it) != Some(namespace) && self.permits(it, namespace)
+        })
     }
 
     /// Returns the rank to record for a claim, if any.
@@ -212,7 +227,7 @@ fn ranks(claims: &[Claim]) -> Vec<Option<u32>> {
     let higher = |one: Option<u32>, other: Option<u32>| Some(one?.max(other?));
     let mut all = Vec::with_capacity(claims.len());
     for claim in claims {
-        let name = claim.name.strip_prefix(TLS).unwrap_or(&claim.name);
+        let name = &*claim.name;
         let wildcard = wildcard_of(name);
         let wider = wildcard.as_deref().and_then(|it| of_name.get(it));
         let rivals = [of_name.get(name), wider, below.get(name)];

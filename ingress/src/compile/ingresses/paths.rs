@@ -8,7 +8,8 @@ use viaduct_model::PathRule;
 use super::annotations;
 use super::canaries::Canaries;
 use super::host_protections::HostProtections;
-use super::source::IngressSource;
+use super::ownership::HostOwners;
+use super::source::{IngressSource, name_of};
 use crate::annotated::template::{Template, escape};
 use crate::compile::Compilation;
 use crate::matching::pattern::Pattern;
@@ -23,6 +24,20 @@ pub(super) struct Neighbours<'a> {
     /// For each host, the namespaces in which its paths are regular expressions.
     regex_hosts: BTreeMap<Option<&'a str>, BTreeSet<&'a str>>,
     pub(super) protections: HostProtections<'a>,
+    /// The paths that the owners of shared hosts serve, each with its oldest Ingress.
+    owners_paths: BTreeMap<PathKey<'a>, &'a IngressSource<'a>>,
+}
+
+/// The name of a host, a path and whether it is exact.
+type PathKey<'a> = (String, &'a str, bool);
+
+fn path_key<'a>(host: Option<&str>, path: &'a PathRule) -> PathKey<'a> {
+    let text = if path.exact {
+        text_of(path)
+    } else {
+        path.path.trim_end_matches('/')
+    };
+    (name_of(host), text, path.exact)
 }
 
 impl<'a> Neighbours<'a> {
@@ -31,7 +46,33 @@ impl<'a> Neighbours<'a> {
         self.regex_hosts.contains_key(&host)
     }
 
-    pub(super) fn new(sources: &'a [IngressSource<'a>], canaries: &'a [IngressSource<'a>]) -> Self {
+    /// Returns the Ingress of the host's owner that has the same path, if `namespace` is a guest.
+    fn owners_ingress(
+        &self,
+        namespace: &str,
+        host: Option<&str>,
+        path: &'a PathRule,
+    ) -> Option<Arc<str>> {
+        let paths = Some(&self.owners_paths).filter(|it| !it.is_empty())?;
+        let owner = paths.get(&path_key(host, path))?;
+        (*owner.object.name.namespace != *namespace).then(|| Arc::clone(&owner.name))
+    }
+
+    pub(super) fn new(
+        sources: &'a [IngressSource<'a>],
+        canaries: &'a [IngressSource<'a>],
+        owners: &HostOwners<'_>,
+    ) -> Self {
+        let mut owners_paths = BTreeMap::new();
+        for source in sources {
+            let has_guests = |name: &str| owners.has_guests(name, &source.object.name.namespace);
+            if source.claims.iter().any(|it| has_guests(it)) {
+                let keys = source.paths().map(|(_, host, path)| path_key(host, path));
+                for key in keys.filter(|(name, ..)| has_guests(name)) {
+                    owners_paths.entry(key).or_insert(source);
+                }
+            }
+        }
         let mut regex_hosts = BTreeMap::<_, BTreeSet<_>>::new();
         for source in sources.iter().filter(|it| !it.nginx.outcomes.is_empty()) {
             let namespace = &*source.object.name.namespace;
@@ -46,6 +87,7 @@ impl<'a> Neighbours<'a> {
             canaries: Canaries::new(canaries),
             regex_hosts,
             protections: HostProtections::new(sources),
+            owners_paths,
         }
     }
 }
@@ -134,35 +176,28 @@ impl Compilation<'_> {
                 continue;
             };
             let rule = Arc::new(rule);
-            if self.add_rule(source, (&field, host), &rule, to.site(host)) {
-                self.add_passthrough(source, &rule, to.site(host));
-                if is_string && !rule.is_protected() {
-                    to.site(host).add_string_prefix(rule);
-                }
+            let other = neighbours
+                .owners_ingress(namespace, host, path)
+                .or_else(|| {
+                    let other = to.site(host).try_add(Arc::clone(&rule)).err()?;
+                    Some(Arc::clone(&other.source))
+                });
+            if let Some(other) = other {
+                let (host, text) = (host.unwrap_or("*"), &rule.path);
+                self.output.problems.push(source.problem(
+                    field,
+                    format!("Ingress {other} already serves host {host:?} and path {text:?}"),
+                    "the path is ignored",
+                    "remove one of the two paths",
+                ));
+                continue;
+            }
+            self.add_passthrough(source, &rule, to.site(host));
+            if is_string && !rule.is_protected() {
+                to.site(host).add_string_prefix(rule);
             }
         }
         self.add_app_root(source, restrictions, &mut neighbours.protections, to);
-    }
-
-    /// Adds a rule. Returns `false` if another one has its path.
-    fn add_rule(
-        &mut self,
-        source: &IngressSource<'_>,
-        (field, host): (&str, Option<&str>),
-        rule: &Arc<RoutingRule>,
-        site: &mut VirtualHost,
-    ) -> bool {
-        let Err(other) = site.try_add(Arc::clone(rule)) else {
-            return true;
-        };
-        let (host, other, text) = (host.unwrap_or("*"), &other.source, &rule.path);
-        self.output.problems.push(source.problem(
-            field,
-            format!("Ingress {other} already serves host {host:?} and path {text:?}"),
-            "the path is ignored",
-            "remove one of the two paths",
-        ));
-        false
     }
 
     /// Compiles or normalizes the path of `rule`. Returns `None` if the path is invalid.

@@ -34,8 +34,8 @@ pub(super) struct TlsHosts {
 struct WideEntry {
     object: ObjectRef,
     certificate: Option<ServerCertificate>,
-    /// The position of a wildcard's claim.
-    position: Option<usize>,
+    /// The number of older entries for the same name.
+    position: usize,
 }
 
 impl TlsHosts {
@@ -56,11 +56,12 @@ impl TlsHosts {
             return self.certificates.entry(host);
         }
         let entries = self.wide.entry(name).or_default();
+        let position = entries.len();
         let entry = entries.entry(Arc::clone(&object.name.namespace));
         let entry = entry.or_insert_with(|| WideEntry {
             object: object.clone(),
             certificate: self.default.clone().filter(|_| host.is_none()),
-            position: None,
+            position,
         });
         &mut entry.certificate
     }
@@ -133,8 +134,8 @@ impl Compilation<'_> {
                     let host = host.unwrap_or("*");
                     self.output.warnings.push(source.problem(
                         &field,
-                        format!("an older tls entry has another certificate for {host:?}"),
-                        "the older certificate is served",
+                        format!("another tls entry has a different certificate for {host:?}"),
+                        "the certificate of the host's owner or of the older Ingress is served",
                         "use one certificate for the host",
                     ));
                 }
@@ -142,28 +143,22 @@ impl Compilation<'_> {
         }
     }
 
-    /// Applies the entries for wildcards and for any host. A host with an owner gets those of the
-    /// namespaces that may use it, the owner's first, and the wildcards that are older than the host.
+    /// Applies the entries for wildcards and for any host. A host gets those of the namespaces that
+    /// may use it, its owner's first.
     pub(super) fn apply_wide_tls(&mut self, owners: &HostOwners<'_>, tls: &mut TlsHosts) {
         let mut wide = BTreeMap::new();
         for (name, entries) in mem::take(&mut tls.wide) {
             let mut entries: Vec<_> = entries.into_values().collect();
-            for entry in &mut entries {
-                entry.position = owners.tls_position(&name, &entry.object.name.namespace);
-            }
             entries.sort_by_key(|it| it.position);
             wide.insert(name, entries);
         }
         let claimed = owners.owned().filter(|_| !wide.is_empty());
         let names: BTreeSet<_> = claimed.chain(wide.keys().map(String::as_str)).collect();
         for name in names.into_iter().filter(|it| !tls.certified.contains(*it)) {
-            let (owner, position) = (owners.owner(name), owners.position(name));
+            let owner = owners.owner(name).or(owners.owner(""));
             let is_own = |it: &&WideEntry| Some(&it.object.name.namespace) == owner;
-            let applies = |it: &&WideEntry| {
-                owner.is_none()
-                    || it.position.is_some() && it.position < position
-                    || owners.permits(name, &it.object.name.namespace)
-            };
+            let applies =
+                |it: &&WideEntry| owners.accepts_wide_tls(name, &it.object.name.namespace);
             let wildcard = wildcard_of(name);
             let patterns = [wildcard.as_deref().unwrap_or(name), ""];
             let lists = || patterns.into_iter().filter_map(|it| wide.get(it));
@@ -174,7 +169,7 @@ impl Compilation<'_> {
             let is_listed = tls.hosts.entry(host);
             *is_listed |= used.peek().is_some();
             let certificate = used.find_map(|it| it.certificate.as_ref());
-            if certificate.is_none() {
+            if certificate.is_none() && owners.owner(name).is_some() {
                 let mut skipped = lists().flatten().filter(|it| !applies(it));
                 if let Some(entry) = skipped.find(|it| !*is_listed || it.certificate.is_some()) {
                     self.report_skipped_entry(entry, name, owners);

@@ -69,3 +69,33 @@ fn a_second_namespace_takes_nothing_at_a_gateway() {
         }
     }
 }
+
+/// With manifest files, Gateways listen on their own ports.
+#[test]
+fn the_first_gateway_keeps_its_port_across_a_restart() {
+    let file = std::env::temp_dir().join(format!("viaduct-{}.owners", std::process::id()));
+    for protocol in ["HTTP", "TLS, tls: {mode: Passthrough}", "TCP", "UDP"] {
+        for (holder, rival) in [("shop", "bank"), ("bank", "shop")] {
+            let edge = |namespace: &str, year: u32, port: u16| {
+                let listener = format!("{{name: a, port: {port}, protocol: {protocol}}}");
+                let metadata = format!("{namespace}, creationTimestamp: '{year}-01-01T00:00:00Z'");
+                gateway("edge", &listener).replace("shop, uid: uid-of-edge", &metadata)
+            };
+            let mut compiler = TableCompiler::default();
+            for (port, restarts) in [(82, false), (81, false), (81, true)] {
+                if restarts {
+                    compiler.claims.write(&file).expect("written");
+                    compiler = TableCompiler::default();
+                    compiler.claims = Claims::read(&file).expect("a file");
+                    std::fs::remove_file(&file).expect("removed");
+                }
+                let objects = [CLASS, &edge(holder, 2026, 81), &edge(rival, 2020, port)].concat();
+                let cluster = viaduct_kubernetes::decode_manifest(&objects).expect("sound");
+                let table = compiler.compile(&cluster, &options()).table;
+                let served = table.ports.get(&81).or(table.udp_ports.get(&81));
+                let gateway = &served.expect("a port").gateway;
+                assert!(gateway.contains(holder), "{protocol}: {gateway}");
+            }
+        }
+    }
+}

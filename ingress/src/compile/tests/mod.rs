@@ -2,6 +2,7 @@
 
 mod backend_tls;
 mod claims;
+mod endpoints;
 mod gateways;
 mod reload;
 mod routes;

@@ -3,6 +3,7 @@ mod ownership;
 
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};
+use viaduct_kubernetes::ClusterState;
 use viaduct_model::Cluster;
 
 use super::paths::regex_prefix;
@@ -173,7 +174,7 @@ fn client_certificates_protect_the_whole_host_within_the_namespace() {
 #[test]
 fn a_tls_entry_that_cuts_off_another_namespace_is_reported() {
     let tls = json!([{ "hosts": ["*.test", "a.example"] }]);
-    let compiled = compile(&[
+    let compiled = compile_shared(&[
         with(ingress("bank/tls", &[]), "tls", tls),
         created(ingress("shop/web", &["a.test/", "*.example/"]), 2026),
     ]);
@@ -335,13 +336,17 @@ fn the_first_proxy_writes_events_and_denials_come_first() {
         annotated(ingress("shop/a", &["a/"]), "haproxy.org/path-rewrite", "/"),
         annotated(ingress("shop/b", &["b/"]), AUTH, "http://login/"),
     ]);
+    let state = ClusterState {
+        cluster: cluster.into(),
+        ..ClusterState::default()
+    };
     for (node, expected) in [("a", vec!["uid-of-b", "uid-of-a"]), ("b", vec![])] {
         let options = ProxyOptions {
             node: node.to_owned(),
             ..options()
         };
         let proxy = IngressProxy::new(options).expect("a proxy");
-        proxy.reload(&cluster);
+        proxy.reload(&state);
         let troubles = proxy.problem_events().into_iter();
         let uids: Vec<_> = troubles.filter_map(|it| it.object?.uid).collect();
         assert_eq!(uids, expected, "{node}");

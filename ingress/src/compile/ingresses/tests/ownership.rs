@@ -81,6 +81,7 @@ fn claimant(name: &str, way: &str) -> Value {
         "passthrough" => nginx("www.a.test/", "ssl-passthrough", "true"),
         "canary" => nginx("www.a.test/", "canary", "true"),
         "www" => nginx("a.test/", "from-to-www-redirect", "true"),
+        "server-alias" => nginx("b.example/", "server-alias", "www.a.test"),
         "app-root" => nginx("www.a.test/app", "app-root", "/app"),
         _ => unreachable!("{way}"),
     }
@@ -100,12 +101,13 @@ fn observed(compiled: &Compiled) -> ([String; 3], bool) {
 #[test]
 fn an_older_object_gains_nothing_by_a_later_claim() {
     let named = "rule,path,wildcard,tls,tls default,passthrough,www,app-root";
-    let all = format!("{named},tls wildcard,canary,hostless,default");
+    let all = format!("{named},tls wildcard,canary,server-alias,hostless,default");
     let pairs = (named.split(',')).flat_map(|first| all.split(',').map(move |it| (first, it)));
     let catch_all = ["hostless", "default"];
+    let unnamed = ["hostless", "default", "tls wildcard", "server-alias"];
     let more = catch_all
         .iter()
-        .flat_map(|first| catch_all.map(|it| (*first, it)));
+        .flat_map(|first| unnamed.map(|it| (*first, it)));
     for (first, second) in pairs.chain(more) {
         for (holder, rival) in [("shop/one", "bank/two"), ("bank/one", "shop/two")] {
             // The rival is added while the proxy runs, or while it is down.
@@ -119,6 +121,53 @@ fn an_older_object_gains_nothing_by_a_later_claim() {
                 assert_eq!(observed(&site.restart()), expected, "{first}, {second}");
                 assert_eq!(observed(&site.restart()), expected, "{first}, {second}");
             }
+        }
+    }
+}
+
+#[test]
+fn an_older_object_that_serves_no_host_has_no_effect_on_it() {
+    for first in ["tls wildcard", "server-alias"] {
+        for second in ["rule", "wildcard", "hostless", "default"] {
+            let holder = created(claimant("shop/two", second), 2026);
+            let expected = observed(&Site::new(std::slice::from_ref(&holder)).compile());
+            let mut site = Site::new(&[created(claimant("bank/one", first), 2020)]);
+            site.objects.push(holder);
+            assert_eq!(observed(&site.settle()), expected, "{first}, {second}");
+            assert_eq!(observed(&site.restart()), expected, "{first}, {second}");
+        }
+    }
+}
+
+#[test]
+fn a_wildcard_under_tls_covers_the_hosts_that_its_namespace_may_use() {
+    let guest = created(ingress("shop/two", &["www.a.test/"]), 2026);
+    let mut site = Site::new(&[claimant("bank/one", "tls wildcard"), guest.clone()]);
+    site.options.behavior.shared_hosts = [("*.a.test".to_owned(), vec!["bank".to_owned()])].into();
+    assert_outcomes(&site.restart(), &[("www.a.test/", "308")]);
+
+    let tls = json!([{ "hosts": ["*.a.test"] }]);
+    let wildcard = with(claimant("bank/one", "wildcard"), "tls", tls);
+    let wildcard = annotated(wildcard, SHARE, "shop");
+    for (first, second, expected) in [(&wildcard, &guest, "308"), (&guest, &wildcard, "shop/two")] {
+        let mut site = Site::new(std::slice::from_ref(first));
+        site.objects.push(second.clone());
+        assert_outcomes(&site.settle(), &[("www.a.test/", expected)]);
+        assert_outcomes(&site.restart(), &[("www.a.test/", expected)]);
+    }
+}
+
+#[test]
+fn a_guest_takes_no_path_from_the_owner_of_a_host() {
+    for (holder, rival) in [("shop/one", "bank/two"), ("bank/one", "shop/two")] {
+        for year in [2020, 2027] {
+            let owner = annotated(ingress(holder, &["a/", "a/login"]), SHARE, "*");
+            let mut site = Site::new(&[created(owner, 2026)]);
+            let guest = ingress(rival, &["a/", "A/login/", "a/blog"]);
+            site.objects.push(created(guest, year));
+            let cases = [("a/", holder), ("a/login", holder), ("a/blog", rival)];
+            assert_outcomes(&site.settle(), &cases);
+            assert_outcomes(&site.restart(), &cases);
         }
     }
 }
