@@ -42,6 +42,7 @@ run_tests() {
         python3 tests/cluster test-cluster "${@:2}" || code=1
         # These tests reuse the binaries that were built for the cluster.
         cargo_test --workspace --test api -- --ignored || code=1
+        tests/runner.py --ignored ingress::api_server || code=1
         exit $code
         ;;
     churn | conformance | helm-upgrade | kubectl | migration | nodes | perimeter | policy-suites | upgrade)

@@ -5,12 +5,14 @@
 
 mod annotation_options;
 mod annotations;
+mod api_server;
 mod backend_tls;
 mod client_certificates;
 mod gateway;
 mod gateway_listeners;
 mod http;
 mod ingress_protections;
+mod manifest_writers;
 mod nginx_defaults;
 mod nginx_features;
 mod nginx_tls;

@@ -7,14 +7,22 @@ use crate::common::{HTTP, IngressSite, Process, wait_for};
 
 /// Restarts the proxy, with `hosts` as its `/etc/hosts`. Returns a function that reads its log.
 pub(super) fn restart(site: &mut IngressSite, hosts: Option<&Path>) -> impl Fn() -> String + use<> {
+    let Some(hosts) = hosts.and_then(Path::to_str) else {
+        return restart_under(site, &[]);
+    };
+    let mount = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
+    restart_under(site, &["unshare", "--mount", "sh", "-c", mount, hosts])
+}
+
+/// Restarts the proxy as an argument of the command `wrapper`.
+pub(super) fn restart_under(
+    site: &mut IngressSite,
+    wrapper: &[&str],
+) -> impl Fn() -> String + use<> {
     site.ingress.signal("-KILL");
     site.ingress.wait_exit("the proxy's exit");
     let mut command = site.namespace.command("env");
-    if let Some(hosts) = hosts {
-        let mount = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
-        command.args(["unshare", "--mount", "sh", "-c", mount]);
-        command.arg(hosts);
-    }
+    command.args(wrapper);
     let [config, log] = ["ingress.toml", "ingress.log"].map(|it| site.directory().join(it));
     command.args([env!("CARGO_BIN_EXE_viaduct"), "ingress", "run", "--config"]);
     command.arg(config);

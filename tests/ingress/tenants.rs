@@ -6,9 +6,9 @@ use std::io::Write;
 use serde_json::{Value, json};
 
 use super::annotations::{
-    AUTH_HOST, MOCK, NEXT, WEB, annotated, expect, get, has_problem, start, start_python,
+    AUTH_HOST, MOCK, NEXT, WEB, annotated, expect, get, get_https, has_problem, start, start_python,
 };
-use super::restart::restart;
+use super::restart::{restart, restart_under};
 use super::{ingress, routes, server, service, site};
 use crate::common::edge::{gateway, route};
 use crate::common::{IngressSite, local_api_config, run_ok, wait_for};
@@ -23,7 +23,7 @@ fn created(objects: &str, year: u32) -> String {
     objects.replace("metadata: {", &metadata)
 }
 
-fn configure(site: &IngressSite, old: &str, new: &str) {
+pub(super) fn configure(site: &IngressSite, old: &str, new: &str) {
     let file = site.directory().join("ingress.toml");
     let config = fs::read_to_string(&file).expect("a file");
     assert!(config.contains(old), "{config}");
@@ -98,6 +98,86 @@ fn an_edited_manifest_takes_no_host_or_certificate() {
         let routes = routes(&site).routes;
         routes.iter().any(|it| it.path == "/login")
     });
+}
+
+/// Returns the Ingress `NAME` of the namespace `NAME`, with a rule for `host`.
+fn tenant(name: &str, year: u32, host: &str, more: &str) -> String {
+    let object = created(&ingress(name, &[(host, "/", "web")], more), year);
+    object.replace("namespace: shop", &format!("namespace: {name}"))
+}
+
+fn two_tenants() -> IngressSite {
+    let services = service("web", &[WEB]) + &in_bank(&service("web", &[NEXT]));
+    site(&[WEB, NEXT], &services, "")
+}
+
+#[test]
+fn a_foreign_certificate_serves_a_host_only_with_consent() {
+    let site = two_tenants();
+    let [own, _] = site.certificate("own", "www.a.test");
+    let [other, _] = site.certificate("other", "*.a.test");
+    let text = fs::read_to_string(site.bed.manifests().join("other.json")).expect("a file");
+    (site.bed).manifest("other.json", &text.replace("\"shop\"", "\"bank\""));
+    let bank = |host: &str| {
+        let tls = format!("tls: [{{hosts: ['{host}'], secretName: other}}]");
+        (site.bed).manifest("bank.yaml", &tenant("bank", 2020, "b.a.test", &tls));
+    };
+    let shop = |guest: &str, more: &str| {
+        let metadata = format!("metadata: {{annotations: {{viaduct/share-hosts: {guest}}}, ");
+        let object = tenant("shop", 2026, "www.a.test", more);
+        (site.bed).manifest("shop.yaml", &object.replace("metadata: {", &metadata));
+    };
+    let is_signed_by = |certificate: &str| {
+        let route = ["--connect-to", ":443:127.0.0.1:7443", "https://www.a.test/"];
+        let response = site.curl(&[&["--cacert", certificate], &route[..]].concat());
+        response.is_some_and(|it| it.1.contains(WEB))
+    };
+    bank("*.a.test");
+    wait_for("the wildcard", || {
+        get_https(&site, "b.a.test", &[]).0 == 200
+    });
+    shop("blog", "");
+    wait_for("plain HTTP", || server(&site, "www.a.test", "/") == WEB);
+    assert_eq!(get_https(&site, "www.a.test", &[]).0, 0);
+    assert!(has_problem(&site, "certificate and redirect do not apply"));
+    shop("bank", "");
+    wait_for("the shared certificate", || is_signed_by(&other));
+    // The guest's Ingress is older, and names the host too.
+    shop("bank", "tls: [{hosts: [www.a.test], secretName: own}]");
+    bank("www.a.test");
+    wait_for("the conflict", || {
+        has_problem(&site, "a different certificate")
+    });
+    assert!(is_signed_by(&own));
+}
+
+/// Each start gets an empty `/run`.
+#[test]
+fn a_host_keeps_its_owner_through_a_reboot_and_a_typo() {
+    let mut site = two_tenants();
+    let runtime = format!("directory = \"{}/run\"", site.directory().display());
+    configure(&site, &runtime, "");
+    let state = site.directory().join("lib");
+    fs::create_dir(&state).expect("a directory");
+    let mounts = "mount -t tmpfs none /run && mount --bind \"$0\" /var/lib && exec \"$@\"";
+    let state = state.to_str().expect("UTF-8");
+    let reboot = |site: &mut IngressSite| {
+        let _ = restart_under(site, &["unshare", "--mount", "sh", "-c", mounts, state]);
+        server(site, "a.test", "/")
+    };
+    let shop = tenant("shop", 2026, "a.test", "");
+    site.bed.manifest("shop.yaml", &shop);
+    assert_eq!(reboot(&mut site), WEB);
+    (site.bed).manifest("bank.yaml", &tenant("bank", 2020, "a.test", ""));
+    assert_eq!(reboot(&mut site), WEB);
+    for typo in [shop.replace("80", "eighty"), shop.replace("}}}}]}", "")] {
+        site.bed.manifest("shop.yaml", &typo);
+        assert_eq!(reboot(&mut site), 404, "{typo}");
+    }
+    site.bed.manifest("shop.yaml", &shop);
+    assert_eq!(reboot(&mut site), WEB);
+    site.bed.remove_manifest("shop.yaml");
+    assert_eq!(reboot(&mut site), NEXT);
 }
 
 #[test]
