@@ -65,8 +65,9 @@ fn assert_order_is_kept(mode: TestAttachMode, is_path_narrow: bool) {
     for agent in &cluster.agents {
         agent.assert_no_worker_drops();
     }
-    // In the default mode, only fragments and their followers reach a worker.
-    assert!(by_workers(&cluster.agents[0]) >= 12);
+    // In the default mode, only fragments and their followers reach a worker: at least six packets
+    // while it is stalled, and three while it is not.
+    assert!(by_workers(&cluster.agents[0]) >= 6 + 3);
 }
 
 #[test]
