@@ -26,7 +26,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "api config daemon ir kubernetes model process services",
     ),
     ("map", "api model process"),
-    ("ingress", "api config kubernetes model process"),
+    ("ingress", "api config kubernetes model mounts process"),
     (
         "reconciler",
         "config gossip netlink nftables policy services fib ir encap mounts",

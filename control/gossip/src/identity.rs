@@ -249,9 +249,7 @@ fn next_incarnation(last: Option<u64>, clock: u64) -> u64 {
 
 /// Replaces a file atomically. The new file has mode 0600.
 pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    state_files::replace(path, Path::new(&new), bytes, 0o600).map_err(io_error("write", path))
+    state_files::replace(path, bytes, 0o600).map_err(io_error("write", path))
 }
 
 /// Like [`write_atomically`], but a failed write is reported in the status, and repeated.

@@ -6,14 +6,13 @@
 //! replicas and later processes find it. With manifest files, it is saved in a file.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io, mem};
 
 use serde::{Deserialize, Serialize};
 use viaduct_kubernetes::ClusterState;
+use viaduct_mounts::state_files;
 
 /// The format version of the file.
 const VERSION: u32 = 1;
@@ -127,12 +126,7 @@ impl Claims {
         if fs::read(path).is_ok_and(|it| it == bytes) {
             return Ok(());
         }
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        fs::rename(new, path)?;
-        File::open(path.parent().unwrap_or(path))?.sync_all()
+        state_files::replace(path, &bytes, 0o644)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,21 +17,37 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Replaces the file at `path` atomically and durably. The data is first written to the temporary
-/// file `new`, which must be in the same directory.
+/// Replaces the file at `path` atomically and durably, by way of `PATH.new`.
 ///
 /// # Errors
 /// Fails if either file cannot be written.
-pub fn replace(path: &Path, new: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    replace_with(path, mode, |file| file.write_all(bytes))
+}
+
+/// Like [`replace`], with the content that `write` produces.
+///
+/// # Errors
+/// As for [`replace`].
+pub fn replace_with(
+    path: &Path,
+    mode: u32,
+    write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut new = path.as_os_str().to_owned();
+    new.push(".new");
     // The data may be secret, so the file has its mode before it has any.
     let mut options = File::options();
     let options = options.write(true).create(true).truncate(true).mode(mode);
-    let mut file = options.open(new)?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(new, path)?;
+    let replaced = options.open(&new).and_then(|file| {
+        file.set_permissions(Permissions::from_mode(mode))?;
+        let mut file = BufWriter::new(file);
+        write(&mut file)?;
+        file.into_inner()?.sync_all()?;
+        fs::rename(&new, path)
+    });
+    // A partial file would keep the disk full.
+    replaced.inspect_err(|_| drop(fs::remove_file(&new)))?;
     // Sync the directory too, so that the rename survives a crash.
     let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
     directory.map_or(Ok(()), |it| File::open(it)?.sync_all())
@@ -53,13 +69,7 @@ pub fn store(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    let result = replace(path, Path::new(&new), bytes, mode);
-    if result.is_err() {
-        // A partial file would keep the disk full.
-        let _ = fs::remove_file(new);
-    }
+    let result = replace(path, bytes, mode);
     record(path, &result);
     result
 }

@@ -18,7 +18,7 @@ use viaduct_config::RuntimeConfig;
 use viaduct_reconciler::NetnsId;
 use viaduct_router::set_tcp_md5_key;
 
-use crate::util::files::{replace, with_suffix};
+use crate::util::files::replace;
 
 const EFFECT: &str = "the routes expire after the restart time";
 
@@ -119,7 +119,7 @@ pub(super) fn store(
             peers: peers.to_vec(),
         };
         let json = serde_json::to_vec(&file).map_err(io::Error::from);
-        json.and_then(|it| replace(&path, &with_suffix(&path, "new"), &it, 0o600))
+        json.and_then(|it| replace(&path, &it, 0o600))
     } else if path.exists() {
         fs::remove_file(&path)
     } else {

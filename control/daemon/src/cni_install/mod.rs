@@ -250,11 +250,9 @@ fn calls_plugin(text: &[u8]) -> bool {
 
 fn install_file(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
-    // Runtimes ignore hidden files and the `.new` extension.
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let new = directory.join(format!(".{name}.new"));
+    // Runtimes ignore the temporary file's extension.
     fs::create_dir_all(directory)
-        .and_then(|()| files::replace(path, &new, bytes, mode))
+        .and_then(|()| files::replace(path, bytes, mode))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

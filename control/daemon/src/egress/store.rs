@@ -44,8 +44,7 @@ impl Stored {
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         let mut json = serde_json::to_value(self)?;
         json["version"] = VERSION.into();
-        let new = files::with_suffix(path, "new");
-        files::replace(path, &new, json.to_string().as_bytes(), 0o644)
+        files::replace(path, json.to_string().as_bytes(), 0o644)
     }
 }
 

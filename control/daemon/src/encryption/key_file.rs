@@ -56,9 +56,8 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Option<PrivateKey>> {
 pub(super) fn generate(path: &Path) -> anyhow::Result<PrivateKey> {
     let key = PrivateKey::from_bytes(viaduct_gossip::random()?);
     let text = format!("{HEADER}\n{}\n", BASE64.encode(key.expose()));
-    let new = files::with_suffix(path, "new");
     (path.parent().map_or(Ok(()), fs::create_dir_all))
-        .and_then(|()| files::replace(path, &new, text.as_bytes(), 0o600))
+        .and_then(|()| files::replace(path, text.as_bytes(), 0o600))
         .with_context(|| format!("cannot write the WireGuard key {}", path.display()))?;
     Ok(key)
 }

@@ -135,8 +135,7 @@ fn self_issued_certificate(
         addresses: None,
     };
     let made = Certificate::new(claim, &gossip.cluster, authority)?;
-    let new = gossip.state.join(format!("{name}.cert.new"));
-    files::replace(&file, &new, made.to_text().as_bytes(), 0o644)
+    files::replace(&file, made.to_text().as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", file.display()))?;
     Ok(made)
 }

@@ -132,8 +132,7 @@ pub(crate) fn write(path: &Path, ledger: &Ledger) -> anyhow::Result<()> {
         fs::create_dir_all(directory)?;
     }
     let bytes = serde_json::to_vec(&stored)?;
-    let new = path.with_extension("leases.new");
-    Ok(replace(path, &new, &bytes, 0o600)?)
+    Ok(replace(path, &bytes, 0o600)?)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use viaduct_model::egress::EgressPolicy;
 use viaduct_model::{
     ClusterPolicy, EndpointSlice, Namespace, NetworkPolicy, Node, ObjectName, Objects, Pod, Service,
 };
+use viaduct_mounts::state_files;
 
 use super::cluster_ips::Assigned;
 use super::endpoint_slices::ServiceSelector;
@@ -234,9 +235,8 @@ impl ManifestCache {
     }
 
     fn replace(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
-        let new = self.directory.join("new");
-        fs::write(&new, serde_json::to_vec(content)?)?;
-        fs::rename(new, self.directory.join(name))
+        let bytes = serde_json::to_vec(content)?;
+        state_files::replace(&self.directory.join(name), &bytes, 0o600)
     }
 }
 

@@ -6,7 +6,7 @@
 //! outgrows the snapshot.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use viaduct_model::{
     Cluster, ClusterPolicy, EndpointSlice, Namespace, NetworkPolicy, Node, ObjectName, Objects,
     Pod, Service,
 };
+use viaduct_mounts::state_files;
 
 use crate::versions::VersionsByWatch;
 
@@ -254,20 +255,17 @@ impl CacheFile {
         if let Some(directory) = self.file.parent() {
             fs::create_dir_all(directory)?;
         }
-        let new = self.file.with_extension("cluster.new");
-        let mut written = BufWriter::new(File::create(&new)?);
         let version = if cluster.egress.is_watched {
             EGRESS_VERSION
         } else {
             VERSION
         };
-        write_line(&mut written, &TaggedLine("Version", version))?;
-        write_versions(&mut written, &VersionsByWatch::new(), &self.versions)?;
-        write_diff(&mut written, &Cluster::default(), cluster, at)?;
-        let written = written.into_inner()?;
-        written.sync_all()?;
-        let whole = written.metadata()?.len();
-        fs::rename(&new, &self.file)?;
+        state_files::replace_with(&self.file, 0o600, |file| {
+            write_line(file, &TaggedLine("Version", version))?;
+            write_versions(file, &VersionsByWatch::new(), &self.versions)?;
+            write_diff(file, &Cluster::default(), cluster, at)
+        })?;
+        let whole = fs::metadata(&self.file)?.len();
         self.current = Some(OpenCache {
             open: OpenOptions::new().append(true).open(&self.file)?,
             cluster: cluster.clone(),

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use crate::netns_id::NetnsId;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
+use viaduct_mounts::state_files;
 use viaduct_mounts::sysctl::{read, write};
 
 /// The maximum number of sysctls listed in one message.
@@ -271,19 +272,15 @@ impl SysctlStore {
         let _ = fs::remove_file(&self.file);
     }
 
-    /// Writes the file of saved sysctls atomically with a rename, so that a crash leaves either the
-    /// old or the new version of the file.
     fn save(&self) -> io::Result<()> {
         if let Some(directory) = self.file.parent() {
             fs::create_dir_all(directory)?;
         }
-        let temporary = self.file.with_extension("new");
         let saved = SavedSysctls {
             place: self.netns.clone(),
             changed: self.changed.clone(),
         };
-        fs::write(&temporary, serde_json::to_vec(&saved)?)?;
-        fs::rename(&temporary, &self.file)
+        state_files::replace(&self.file, &serde_json::to_vec(&saved)?, 0o644)
     }
 }
 
@@ -406,7 +403,7 @@ mod tests {
     fn a_failed_write_is_reported_and_retried() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("x.settings");
-        let obstacle = file.with_extension("new");
+        let obstacle = file.with_extension("settings.new");
         fs::create_dir(&obstacle).unwrap();
         let mut settings = SysctlStore::load(file.clone(), NetnsId::in_current_boot(7));
         assert!(settings.apply(&DesiredSysctls::new())[0].contains("cannot write"));

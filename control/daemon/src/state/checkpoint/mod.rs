@@ -333,7 +333,7 @@ impl Checkpoint {
             }
             Err(_) => {}
         }
-        files::replace(&self.path, &with_suffix(&self.path, "new"), &text, 0o644)
+        files::replace(&self.path, &text, 0o644)
     }
 
     /// Removes the checkpoint's backups, and then the checkpoint file itself.
