@@ -57,7 +57,7 @@ spec:
             periodSeconds: 2
           livenessProbe:
             exec:
-              command: [viaduct, ingress, routes, --json]
+              command: [viaduct, ingress, routes, -o, json]
             periodSeconds: 30
             timeoutSeconds: 30
           resources:

@@ -16,7 +16,7 @@ use viaduct_api::request::Request;
 use viaduct_daemon::run::describe_startup;
 
 use crate::output::json::FormatArgs;
-use crate::output::print::{escaped, escaped_json, write_stdout};
+use crate::output::print::{escaped, escaped_json, write_json, write_stdout};
 
 /// The timeout for the agent's reply. It allows for a request that changes state, which might have
 /// to wait for earlier changes and for the kernel.
@@ -89,7 +89,7 @@ impl AgentClient {
         self
     }
 
-    /// Returns whether `-o json` or `--json` was given.
+    /// Returns whether `-o json` was given.
     pub(crate) fn json(&self) -> bool {
         self.format.is_json()
     }
@@ -290,13 +290,13 @@ pub(crate) fn show<T: DeserializeOwned>(
 ) -> anyhow::Result<()> {
     let reply = agent.exchange(request)?;
     if agent.json() {
-        agent.format.write_json(&reply)
+        write_json(&reply)
     } else {
         write_stdout(&render(&decode(escaped_json(&reply))?))
     }
 }
 
-/// Prints the agent's reply, as JSON if the format flags select it. Otherwise the strings in
+/// Prints the agent's reply, as JSON with `-o json`. Otherwise the strings in
 /// the reply are escaped, and `render` converts the result to text.
 pub(crate) fn print<T: Serialize + DeserializeOwned>(
     reply: &T,
@@ -304,7 +304,7 @@ pub(crate) fn print<T: Serialize + DeserializeOwned>(
     render: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     if agent.json() {
-        agent.format.write_json(reply)
+        write_json(reply)
     } else {
         write_stdout(&render(&escaped(reply)?))
     }

@@ -336,7 +336,7 @@ def migration_values_are_valid(objects="migration_settings.yaml", *settings):
         values, config = Path(temporary, "values.yaml"), Path(temporary, "viaduct.toml")
         values.write_text(next(it for it in output(*check).split("\n\n") if it.startswith("# Chart values")))
         config.write_text(configuration(render(EXPLICIT, *settings, files=[values])))
-        report = json.loads(output("env", "NODE_NAME=a", *check, "--json", f"--config={config}"))
+        report = json.loads(output("env", "NODE_NAME=a", *check, "-o", "json", f"--config={config}"))
     return [str(finding) for it in report["objects"] for finding in it["findings"]]
 
 

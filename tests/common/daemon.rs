@@ -126,7 +126,36 @@ impl TestAgent {
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line).ok()?;
         let reply: Value = serde_json::from_str(line.strip_suffix('\n')?).expect("JSON");
-        reply.get("error").is_none().then_some(reply)
+        let reply = reply.get("error").is_none().then_some(reply)?;
+        // On its socket, release 0.3.0 has other field names than with `-o json`.
+        let subcommand = match request {
+            "ports" => "interfaces",
+            "status" | "routes" | "drops" | "peers" | "services" => request,
+            _ => return Some(reply),
+        };
+        if self.own_program().is_none() {
+            return Some(reply);
+        }
+        let output = self.cli(&format!("{subcommand} -o json")).output().ok()?;
+        serde_json::from_slice(&output.stdout).ok()
+    }
+
+    /// Returns the running agent's binary, in the suite that mixes releases.
+    fn own_program(&self) -> Option<PathBuf> {
+        std::env::var_os("VIADUCT_RELEASED")?;
+        let path = PathBuf::from(format!("/proc/{}/exe", self.child.as_ref()?.id()));
+        path.exists().then_some(path)
+    }
+
+    /// Builds a CLI command for this agent.
+    fn cli(&self, args: &str) -> Command {
+        let program = self.own_program();
+        let mut command = Command::new(program.unwrap_or(env!("CARGO_BIN_EXE_viaduct").into()));
+        command
+            .args(args.split_whitespace())
+            .args(["--node", &self.name, "--directory"])
+            .arg(&self.directory);
+        command
     }
 
     /// Returns the JSON reply to a control socket request. Panics on an error reply.
@@ -150,12 +179,7 @@ impl TestAgent {
     /// Runs a CLI command, such as `pod add ...`, against this agent. Returns whether the command
     /// succeeded, and the command's stdout and stderr.
     pub fn command(&self, args: &str) -> (bool, String) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct"));
-        command
-            .args(args.split_whitespace())
-            .args(["--node", &self.name, "--directory"])
-            .arg(&self.directory);
-        let output = command.output().expect("viaduct runs");
+        let output = self.cli(args).output().expect("viaduct runs");
         let printed = [output.stdout, output.stderr].concat();
         (
             output.status.success(),

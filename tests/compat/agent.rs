@@ -24,10 +24,13 @@ const BOOT_ID: &str = "00000000-0000-4000-8000-000000000001\n";
 /// report, and the stored fields in that list's rows. The remaining fields hold counters, ages,
 /// liveness and messages.
 const STORED: &[(&str, &str)] = &[
-    ("ports", "name interface network addresses mac pod labels"),
+    (
+        "interfaces",
+        "name interface network addresses mac pod labels",
+    ),
     ("routes", "network prefix source node vtep vtep_mac"),
     ("peers", "node address prefixes incarnation change used"),
-    ("unused", "node source what"),
+    ("rejected", "node source entry"),
     ("configured", "peer"),
     ("keys", "id used"),
 ];
@@ -141,18 +144,12 @@ impl CompatAgent {
         run_ok(&mut self.in_recorded_boot("cleanup"));
     }
 
-    /// Runs a CLI command with `--json` and returns its output. The exit code is ignored, because a
+    /// Runs a CLI command with `-o json` and returns its output. The exit code is ignored, because a
     /// command that ran correctly can still exit with a nonzero code to report a negative result.
     pub(super) fn query(&self, words: &str) -> Value {
-        // The recorded reports have this command under its old name.
-        let words = if words == "ports" {
-            "interfaces"
-        } else {
-            words
-        };
         let output = Command::new(VIADUCT)
             .args(words.split(' '))
-            .args(["--json", "--directory"])
+            .args(["-o", "json", "--directory"])
             .arg(self.directory())
             .output()
             .expect("viaduct runs");

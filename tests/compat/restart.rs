@@ -22,14 +22,18 @@ pub(super) fn node(release: &Release, name: &'static str) {
     let ahead = install_gossip_state(release, &agent);
     let commands = checkpoint(&text("commands"));
     let reports = release.json(&format!("{name}/reports.json"));
-    create_interfaces(&mut agent, &commands, array(&reports["ports"]["ports"]));
+    create_interfaces(
+        &mut agent,
+        &commands,
+        array(&reports["interfaces"]["interfaces"]),
+    );
     let originals = install_sysctls(release, &agent);
 
     agent.start();
     assert_gossip_node_reports(release, &agent, ahead);
     wait_for("every interface to be attached", || {
-        let reply = agent.query("ports");
-        let ports = array(&reply["ports"]);
+        let reply = agent.query("interfaces");
+        let ports = array(&reply["interfaces"]);
         ports.iter().all(|port| port["state"] != "down")
     });
     assert_checkpoint_rewritten(&agent, &commands);

@@ -1,4 +1,4 @@
-//! Runs every command that has `--json`, and records the fields of its replies.
+//! Runs every command that has `-o json`, and records the fields of its replies.
 //!
 //! A case repeats until each field has had a value and each array an element. So the result does
 //! not depend on timing, and a new field that stays null fails until the topology fills it.
@@ -14,7 +14,7 @@ use super::file;
 use super::shape::Shape;
 use super::topology::{TIMEOUT, Topology};
 
-/// Commands that accept `--json` but have no test case, each paired with the reason for the
+/// Commands that accept `-o json` but have no test case, each paired with the reason for the
 /// exemption.
 pub(super) const EXEMPT: [(&str, &str); 3] = [
     ("history", "is hidden; the tests of `kubectl map` read it"),
@@ -84,7 +84,7 @@ pub(super) const CASES: &[Case] = &[
     case("routes", &["{1}", "{1} 10.244.0.0/16"]),
     case("services", &["{1}"]),
     case("peers", &["{1}", "{2}", "{3}"])
-        .expecting(&[".unused[].mend"])
+        .expecting(&[".rejected[].fix"])
         .untyped(&[
             ".configured[].error",
             ".outdated[]",
@@ -102,20 +102,20 @@ pub(super) const CASES: &[Case] = &[
             ".bgp[].announced[]",
             ".bgp[].bfd.error",
             ".policies_not_enforced",
-            ".slow_path.notes[]",
-            ".slow_path.problems[]",
+            ".kernel_fallback.notes[]",
+            ".kernel_fallback.problems[]",
             ".underlay.problem",
             ".workers[].panic",
         ]),
-    case("doctor", &["{1}", "{2}"]).untyped(&[".nodes[].lost", ".notes[]"]),
+    case("doctor", &["{1}", "{2}"]).untyped(&[".paths[].lost", ".notes[]"]),
     case("doctor --config", &["{config-1}"]).untyped(&[
-        ".nodes[].mend",
-        ".nodes[].round_trip_us",
+        ".paths[].fix",
+        ".paths[].round_trip_us",
         ".notes[]",
-        ".problems[].mend",
+        ".problems[].fix",
         ".ready",
-        ".tried_as",
-        ".untried",
+        ".source_pod",
+        ".skip_reason",
     ]),
     // The `policy` field is a reply of `policy why`.
     case("explain", EXPLAIN).untyped(&[".policy"]),
@@ -128,25 +128,25 @@ pub(super) const CASES: &[Case] = &[
     case("policy why", WHY),
     case("policy check", &["{1} {change}"]),
     case("policy check --against-traffic", &["{1} {change}"])
-        .untyped(&[".allowed[].from.port", ".refused[].from.port"]),
+        .untyped(&[".allowed[].from.port", ".denied[].from.port"]),
     case("kubectl status", &[""]),
     case("kubectl peers", &[""]),
     case("kubectl drops", &[""]).untyped(&[".drops[].rule"]),
     case("kubectl flows", &["-n shop", "--pod nobody"]).untyped(&[".flows[].from", ".flows[].to"]),
     case("kubectl doctor", &[""]).untyped(&[
-        ".bad_ways[].bytes",
-        ".bad_ways[].clock_ahead_ms",
-        ".bad_ways[].hooks",
-        ".bad_ways[].lost",
-        ".bad_ways[].round_trip_us",
-        ".bad_ways[].workers",
+        ".failed_paths[].bytes",
+        ".failed_paths[].clock_ahead_ms",
+        ".failed_paths[].fast_path",
+        ".failed_paths[].lost",
+        ".failed_paths[].round_trip_us",
+        ".failed_paths[].workers",
     ]),
     // These two embed replies of `explain` and `policy why`.
     case("kubectl explain", &["--from 10.244.1.2 --to 10.244.2.2"])
         .untyped(&[".arrives.explained", ".sent"]),
     case("kubectl policy why", &["10.244.1.2 shop/veth-db 81"]).untyped(&[".ends", ".from", ".to"]),
     case("kubectl connectivity", &["--node {name-1}"])
-        .untyped(&[".not_started[]", ".unanswered[]"]),
+        .untyped(&[".not_started[]", ".unresponsive[]"]),
     case("pktgen (run)", &["run {link}"]),
     case("pktgen (search)", &["search {link}"]),
     case("encryption rotate", &["{2}"]),
@@ -186,7 +186,7 @@ impl Case {
 
     /// Runs the command once and returns its replies. If the command waits for packets, this also
     /// sends traffic.
-    fn run(&self, topology: &mut Topology, arguments: &str, format: &str) -> (Vec<Value>, String) {
+    fn run(&self, topology: &mut Topology, arguments: &str) -> (Vec<Value>, String) {
         let directory = topology.bed.directory.path().to_owned();
         let create = |name| File::create(directory.join(name)).expect("a file");
         let read = |name| fs::read_to_string(directory.join(name)).expect("a file");
@@ -198,7 +198,7 @@ impl Case {
                 .flat_map(|it| expand(topology, it)),
         );
         command
-            .arg(format)
+            .args(["-o", "json"])
             .stdout(create("stdout"))
             .stderr(create("stderr"));
         let mut child = command.spawn().expect("viaduct runs");
@@ -225,7 +225,7 @@ impl Case {
         loop {
             let mut errors = String::new();
             for arguments in self.runs {
-                let (replies, stderr) = self.run(topology, arguments, "--json");
+                let (replies, stderr) = self.run(topology, arguments);
                 if replies.is_empty() {
                     writeln!(errors, "no reply to {arguments}: {stderr}").expect("a String");
                 }
@@ -288,24 +288,4 @@ pub(super) fn describe(topology: &mut Topology) -> String {
         case.shape(topology).write(&mut text);
     }
     text
-}
-
-/// Checks one standard name of `-o json` for each way in which commands print their replies.
-pub(super) fn assert_standard_names(topology: &mut Topology) {
-    for (title, pointer) in [
-        ("check", "/ok"),
-        ("interfaces", "/interfaces/0/fast_path/over_quota"),
-        ("status", "/dns/queries/external-client"),
-        ("trace", "/datapath"),
-        ("top", "/unhealthy_peers"),
-        ("policy check --against-traffic", "/evaluated"),
-        ("kubectl status", "/healthy"),
-        ("pktgen (run)", "/target_per_s"),
-        ("key list", "/keys/0/last_received_s"),
-    ] {
-        let case = CASES.iter().find(|it| it.title == title).expect(title);
-        let (replies, stderr) = case.run(topology, case.runs[0], "--output=json");
-        let is_renamed = replies.iter().any(|it| it.pointer(pointer).is_some());
-        assert!(is_renamed, "{title}: no {pointer} in {replies:?} {stderr}");
-    }
 }

@@ -37,7 +37,6 @@ fn json_fields_metrics_and_pinned_maps() {
         // Its last commands change the topology.
         ("json.txt", commands::describe(&mut topology)),
     ]);
-    commands::assert_standard_names(&mut topology);
 }
 
 #[test]
@@ -49,7 +48,9 @@ fn every_json_flag_is_covered() {
         match line.strip_prefix("  ") {
             None => command = line,
             // The plugin's commands are also those of `viaduct kubectl`.
-            Some("--json") => with_flag.extend(command.strip_prefix("viaduct ")),
+            Some(flag) if flag.ends_with("<FORMAT> values=json") => {
+                with_flag.extend(command.strip_prefix("viaduct "));
+            }
             Some(_) => {}
         }
     }

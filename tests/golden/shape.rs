@@ -9,10 +9,10 @@ use serde_json::Value;
 /// object are recorded under the single path `NAME.*`.
 const MAPS: [&str; 6] = [
     ".labels",
-    ".meanings",
+    ".descriptions",
     ".recent.drops",
-    ".records_refused",
-    ".refused",
+    ".rejected_records",
+    ".rejected_datagrams",
     ".services[].pods",
 ];
 

@@ -16,7 +16,7 @@ use viaduct_reconciler::UnderlayAddresses;
 use super::ingress::proxy_path;
 use crate::output::json::FormatArgs;
 use crate::output::migration_text;
-use crate::output::print::{escaped, write_stdout};
+use crate::output::print::{escaped, write_json, write_stdout};
 
 #[derive(clap::Args)]
 pub(super) struct CheckArgs {
@@ -88,7 +88,7 @@ impl CheckArgs {
 fn check_migration(options: &MigrationOptions, format: FormatArgs) -> anyhow::Result<()> {
     let report = viaduct_migrate::check(options)?;
     if format.is_json() {
-        format.write_json(&report)?;
+        write_json(&report)?;
     } else {
         write_stdout(&migration_text(&escaped(&report)?))?;
     }
@@ -101,17 +101,17 @@ fn check_migration(options: &MigrationOptions, format: FormatArgs) -> anyhow::Re
     Ok(())
 }
 
-/// The output of `viaduct check --json`.
+/// The output of `viaduct check -o json`.
 #[derive(Serialize)]
 struct CheckReport<'a> {
     /// The path of the configuration file.
     file: String,
     /// Whether the check found no errors. Warnings do not count.
-    good: bool,
+    ok: bool,
     /// The `severity` and the `text` of each finding.
     findings: Vec<Value>,
     /// A summary of the host or cluster that was checked.
-    about: &'a str,
+    summary: &'a str,
 }
 
 /// Checks the configuration, and prints every problem that `viaduct run` would reject or report.
@@ -170,11 +170,11 @@ fn print_findings(
         let findings = findings
             .iter()
             .map(|it| json!({ "severity": severity(it), "text": it.text }));
-        format.write_json(&CheckReport {
+        write_json(&CheckReport {
             file: file.to_string(),
-            good: errors == 0,
+            ok: errors == 0,
             findings: findings.collect(),
-            about,
+            summary: about,
         })?;
     } else {
         for finding in &findings {

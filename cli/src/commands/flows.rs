@@ -32,7 +32,7 @@ use crate::pcapng::{CapturedPacket, PcapngWriter, Rotation, file_header};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const INVALID_REPLY: &str = "the agent sent invalid JSON";
 
-/// The undecoded entries of a [`Flows`] reply, so that `--json` also prints the fields that this
+/// The undecoded entries of a [`Flows`] reply, so that `-o json` also prints the fields that this
 /// version of the CLI does not know.
 #[derive(Deserialize)]
 struct RawFlows {
@@ -74,7 +74,6 @@ impl FlowsArgs {
             let raw = self.agent.exchange(&Request::Flows(query.clone()))?;
             let reply = Flows::deserialize(&raw).context(INVALID_REPLY)?;
             let lines: String = if self.agent.json() {
-                let raw = self.agent.format.to_json(&raw);
                 let RawFlows { flows } = RawFlows::deserialize(&raw).context(INVALID_REPLY)?;
                 flows.iter().map(|it| it.to_string() + "\n").collect()
             } else {
@@ -124,7 +123,7 @@ impl TraceArgs {
             stream_stdout(&match sample {
                 _ if json => {
                     let raw: Value = serde_json::from_str(raw).context(INVALID_REPLY)?;
-                    format!("{}\n", self.agent.format.to_json(&raw))
+                    format!("{raw}\n")
                 }
                 Sample::Lost(lost) => {
                     format!("{lost} packets omitted: the trace could not keep up\n")

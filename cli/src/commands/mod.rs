@@ -454,7 +454,7 @@ fn status(agent: &AgentClient, alive: bool) -> anyhow::Result<ExitCode> {
     Ok(exit_code(alive || reply.ready))
 }
 
-/// The output of `viaduct bugreport --json`.
+/// The output of `viaduct bugreport -o json`.
 #[derive(Serialize, Deserialize)]
 struct BugreportFile {
     /// The path of the archive.
@@ -488,7 +488,7 @@ fn doctor_config(file: &Path, agent: &AgentClient) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-/// Runs `viaduct doctor`. With or without `--json`, the exit code is 1 if a problem is found.
+/// Runs `viaduct doctor`. With or without `-o json`, the exit code is 1 if a problem is found.
 fn doctor(config: Option<PathBuf>, args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let DoctorArgs { nodes, agent } = args;
     let report = match config {

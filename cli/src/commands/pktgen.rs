@@ -15,7 +15,7 @@ use viaduct_pktgen::{
 
 use super::pktgen_summary::{SearchReport, SearchSummary};
 use crate::output::json::FormatArgs;
-use crate::output::print::{write_stderr, write_stdout};
+use crate::output::print::{write_json, write_stderr, write_stdout};
 
 /// The loss ratio allowed at the partial drop rate (PDR).
 const PDR_LOSS: f64 = 0.005;
@@ -263,7 +263,7 @@ impl PktgenArgs {
                     warn_of_total_loss(&advice);
                 }
                 if self.format.is_json() {
-                    self.format.write_json(&outcome.to_json())
+                    write_json(&outcome.to_json())
                 } else {
                     write_stdout(&outcome.to_text())
                 }
@@ -305,7 +305,7 @@ impl PktgenArgs {
         }
         let [ndr, pdr] = all.map(|found| SearchSummary::new(&found));
         if self.format.is_json() {
-            self.format.write_json(&SearchReport {
+            write_json(&SearchReport {
                 ndr: ndr.report(),
                 pdr: pdr.report(),
             })

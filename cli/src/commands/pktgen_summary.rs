@@ -3,7 +3,7 @@
 use serde::Serialize;
 use viaduct_pktgen::ThroughputResult;
 
-/// The output of `viaduct pktgen search --json`.
+/// The output of `viaduct pktgen search -o json`.
 #[derive(Serialize)]
 pub(super) struct SearchReport {
     pub(super) ndr: RateReport,
@@ -16,9 +16,7 @@ pub(super) struct SearchReport {
 pub(super) struct RateReport {
     #[serde(rename = "packets_per_s")]
     median: Option<f64>,
-    #[serde(rename = "least")]
     min: Option<f64>,
-    #[serde(rename = "most")]
     max: Option<f64>,
     repeats: usize,
     without_result: usize,

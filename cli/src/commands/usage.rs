@@ -3,35 +3,22 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::iter::successors;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, Parser};
 
-use super::kubectl::is_plugin;
-use crate::output::json;
 use crate::output::print::write_stderr;
 
 /// The names of the path flags that scripts commonly pass to every command.
 const PATHS: [&str; 2] = ["directory", "bpffs"];
 
 /// Parses the process's arguments into `P`, using the clap definition `command`, and prints the
-/// [`warnings`]. Also selects the JSON names of the subcommand.
+/// [`warnings`].
 pub(super) fn parse<P: Parser>(mut command: Command) -> P {
     let matches = command.get_matches_mut();
     for warning in warnings(&command, &matches) {
         warn(&warning);
     }
-    // The plugin's subcommands are those of `viaduct kubectl`.
-    let plugin = is_plugin().then_some("kubectl");
-    let names = successors(matches.subcommand(), |it| it.1.subcommand()).map(|it| it.0);
-    json::select_command(
-        &plugin
-            .into_iter()
-            .chain(names)
-            .collect::<Vec<_>>()
-            .join(" "),
-    );
     P::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
@@ -96,7 +83,6 @@ fn ignored_flags(path: &[&str], flags: Flags<'_>) -> Vec<(&'static str, &'static
         [.., "explain"] => {
             rule(!flags.has("url"), &["method", "headers"], "without --url");
             rule(flags.has("url"), &["hex"], "with --url");
-            rule(flags.has("json"), &["hex"], "with --json");
             rule(flags.has("format"), &["hex"], "with -o json");
             let ports = ["source_port", "destination_port", "port"];
             rule(flags.value("spoken") == "icmp", &ports, "with --proto icmp");
@@ -197,7 +183,7 @@ mod tests {
             ("explain PACKET --port underlay", "port"),
             ("explain --url http://a --hex", "hex"),
             ("explain PACKET -o json --hex", "hex"),
-            ("kubectl explain PACKET --json --hex", "hex"),
+            ("kubectl explain PACKET -o json --hex", "hex"),
             ("kubectl explain PACKET --method POST", "method"),
             ("capture -w f --rotate-files 2", "rotate-files"),
             ("capture -w - --rotate-mb 1", "rotate-mb"),

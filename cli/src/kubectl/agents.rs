@@ -90,7 +90,7 @@ impl ClusterAgents {
         self.selector.node.is_some()
     }
 
-    /// Runs a `viaduct` subcommand with `--json` on one agent, and decodes the reply.
+    /// Runs a `viaduct` subcommand with `-o json` on one agent, and decodes the reply.
     pub(super) async fn query<T: DeserializeOwned>(
         &self,
         agent: &AgentPod,
@@ -107,7 +107,7 @@ impl ClusterAgents {
         args: &[&str],
     ) -> Result<T, KubectlError> {
         let mut command = args.to_vec();
-        command.push("--json");
+        command.extend(["-o", "json"]);
         if let Some(directory) = &self.selector.directory {
             command.extend(["--directory", directory]);
         }

@@ -1,4 +1,4 @@
-//! The reports that the plugin merges from the replies of all nodes, as `--json` prints them.
+//! The reports that the plugin merges from the replies of all nodes, as `-o json` prints them.
 
 use serde::{Deserialize, Serialize};
 use viaduct_api::doctor::PathReport;
@@ -13,9 +13,7 @@ use super::verbatim::Verbatim;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterReport<T> {
     /// Whether all nodes replied and passed the command's checks.
-    #[serde(rename = "well")]
     pub(crate) healthy: bool,
-    #[serde(rename = "unanswered")]
     pub(crate) unresponsive: Vec<UnresponsiveNode>,
     /// The results from the nodes that replied.
     #[serde(flatten)]
@@ -103,7 +101,7 @@ pub(crate) struct DropTotal {
 pub(crate) struct ClusterPeers {
     pub(crate) nodes: Vec<NodeReach>,
     /// The nodes that at least one other node cannot reach.
-    pub(crate) unseen: Vec<UnseenNode>,
+    pub(crate) unreachable: Vec<UnreachableNode>,
 }
 
 /// The number of other nodes that one node can reach, and the number that can reach it.
@@ -111,31 +109,29 @@ pub(crate) struct ClusterPeers {
 pub(crate) struct NodeReach {
     pub(crate) node: String,
     /// The number of other nodes that this node reaches.
-    pub(crate) sees: usize,
+    pub(crate) reaches: usize,
     /// The number of other nodes that were queried.
     pub(crate) others: usize,
     /// The number of other nodes that reach this node.
-    pub(crate) seen_by: usize,
+    pub(crate) reached_by: usize,
 }
 
 /// A node that some other nodes cannot reach.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UnseenNode {
+pub(crate) struct UnreachableNode {
     pub(crate) node: String,
     /// The number of other nodes that reach this node.
-    pub(crate) seen_by: usize,
+    pub(crate) reached_by: usize,
     /// The number of other nodes that cannot reach this node. The `observers` list can be
     /// truncated, so it can have fewer entries.
-    pub(crate) not_seen_by: usize,
-    #[serde(rename = "who")]
+    pub(crate) not_reached_by: usize,
     pub(crate) observers: Vec<Observer>,
 }
 
-/// A node that cannot reach an [`UnseenNode`], with the reason.
+/// A node that cannot reach an [`UnreachableNode`], with the reason.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Observer {
     pub(crate) node: String,
-    #[serde(rename = "why")]
     pub(crate) reason: String,
 }
 
@@ -144,9 +140,7 @@ pub(crate) struct Observer {
 pub(crate) struct ClusterDiagnosis {
     pub(crate) nodes: Vec<NodeHealth>,
     /// The number of node-to-node paths whose probes succeeded.
-    #[serde(rename = "good_ways")]
     pub(crate) working_paths: usize,
-    #[serde(rename = "bad_ways")]
     pub(crate) failed_paths: Vec<FailedPath>,
     pub(crate) problems: Vec<ClusterProblem>,
 }
@@ -155,10 +149,8 @@ pub(crate) struct ClusterDiagnosis {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NodeHealth {
     pub(crate) node: String,
-    #[serde(rename = "well")]
     pub(crate) healthy: bool,
     pub(crate) ready: Option<bool>,
-    #[serde(rename = "without_way")]
     pub(crate) unresolved_routes: usize,
 }
 

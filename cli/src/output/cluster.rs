@@ -131,29 +131,29 @@ pub(crate) fn cluster_flows_text(report: &ClusterReport<ClusterFlows>) -> String
 }
 
 pub(crate) fn cluster_peers_text(report: &ClusterReport<ClusterPeers>) -> String {
-    let ClusterPeers { nodes, unseen } = &report.merged;
+    let ClusterPeers { nodes, unreachable } = &report.merged;
     let (good, bad) = ("all see each other", "NOT SEEN BY ALL");
-    let mut out = report.summary_line(nodes.len(), unseen.len(), good, bad);
+    let mut out = report.summary_line(nodes.len(), unreachable.len(), good, bad);
     out.push('\n');
     out += &table(
         nodes,
         &[
             ("NODE", |row| cell(&row.node)),
             ("SEES", |row| {
-                cell(format!("{} of {}", row.sees, row.others))
+                cell(format!("{} of {}", row.reaches, row.others))
             }),
-            ("SEEN BY", |row| cell(row.seen_by)),
+            ("SEEN BY", |row| cell(row.reached_by)),
         ],
     );
-    if !unseen.is_empty() {
+    if !unreachable.is_empty() {
         out.push('\n');
     }
-    for it in unseen {
+    for it in unreachable {
         let observers = it.observers.iter();
         let observers = observers.map(|by| format!("{} ({})", by.node, by.reason));
         let observers: Vec<_> = observers.collect();
-        let text = node_list(&observers, it.not_seen_by);
-        let others = match it.seen_by {
+        let text = node_list(&observers, it.not_reached_by);
+        let others = match it.reached_by {
             0 => "no node sees it".to_owned(),
             1 => "1 other sees it".to_owned(),
             others => format!("{others} others see it"),

@@ -18,7 +18,7 @@ pub(crate) fn connectivity_text(report: &ClusterReport<ConnectivityReport>) -> S
         not_started,
         ..
     } = &report.merged;
-    let tried: usize = checks.iter().map(|it| it.tried).sum();
+    let tried: usize = checks.iter().map(|it| it.attempted).sum();
     let failed: usize = checks.iter().map(|it| it.failed).sum();
     let mut out = String::new();
     let nodes = nodes.len();
@@ -38,7 +38,7 @@ pub(crate) fn connectivity_text(report: &ClusterReport<ConnectivityReport>) -> S
         checks,
         &[
             ("CONNECTIONS", |check| cell(&check.description)),
-            ("TRIED", |check| cell(check.tried)),
+            ("TRIED", |check| cell(check.attempted)),
             ("FAILED", |check| cell(check.failed)),
         ],
     );

@@ -9,6 +9,7 @@ use std::io::{IsTerminal, stdout};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use viaduct_api::socket::to_json;
 use viaduct_daemon::report::{AgentSnapshot, NodeRates};
 
 use crate::client::AgentClient;
@@ -51,7 +52,7 @@ impl TopArgs {
                 Ok(now) => {
                     let rates = NodeRates::between(&previous, &now);
                     let text = if self.agent.json() {
-                        self.agent.format.to_json(&rates).to_string()
+                        to_json(&rates).to_string()
                     } else {
                         rates.text()
                     };

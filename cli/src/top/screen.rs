@@ -305,7 +305,7 @@ impl Screen {
                 it.reason.clone(),
                 format!("{rate:>7}"),
                 format!("{packets:>8}"),
-                it.most_at.clone(),
+                it.top_interface.clone(),
             ]);
             if it.rate > 0 { row.yellow() } else { row }
         });

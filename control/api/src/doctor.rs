@@ -16,28 +16,22 @@ pub struct Diagnosis {
     /// Whether the node is ready. `None` if no agent was queried.
     pub ready: Option<bool>,
     /// Whether every check passed. Warnings about unenforced policies do not count as failures.
-    #[serde(rename = "well")]
     pub healthy: bool,
     /// The problems from the node's status, and those that the checks found.
     pub problems: Vec<Problem>,
     /// Informational messages that need no action.
     pub notes: Vec<String>,
     /// The probed paths to other nodes, one for each node and address family.
-    #[serde(rename = "nodes")]
     pub paths: Vec<PathReport>,
     /// The total number of paths to other nodes that are available for probing. If it exceeds the
     /// length of `paths`, only a sample of the paths was probed.
-    #[serde(rename = "known")]
     pub known_paths: usize,
     /// The number of routes in the default network whose next hop is unresolved.
-    #[serde(rename = "without_way")]
     pub unresolved_routes: usize,
     /// The local pod whose address was the source of the probes through the eBPF fast path and the
     /// userspace workers. `None` if those datapaths were not probed.
-    #[serde(rename = "tried_as")]
     pub source_pod: Option<String>,
     /// The reason why the agent could not probe the fast path and the workers, if it could not.
-    #[serde(rename = "untried")]
     pub skip_reason: Option<String>,
 }
 
@@ -56,7 +50,6 @@ pub struct PathReport {
     /// A description of the result for the user.
     pub text: String,
     /// The suggested fix, if the path fails and one is known.
-    #[serde(rename = "mend")]
     pub fix: Option<String>,
     /// The results of probing through the tunnel. `None` if no agent was queried, in which case
     /// only the underlay is probed.
@@ -76,7 +69,6 @@ pub struct TunnelProbe {
     /// the direction is unknown.
     pub lost: Option<LostPackets>,
     /// Whether a ping through the eBPF fast path got a reply. `None` if none was sent.
-    #[serde(rename = "hooks")]
     pub fast_path: Option<bool>,
     /// Whether a ping through the userspace workers got a reply. `None` if none was sent.
     pub workers: Option<bool>,
@@ -87,28 +79,22 @@ pub struct TunnelProbe {
 
 /// Whether the path to another node works, or how it fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum PathState {
     /// Every probe got a reply.
     Ok,
     /// Pings pass, but TCP packets with offloaded checksums do not.
-    #[serde(rename = "checksum")]
     BadChecksumOffload,
     /// Small packets pass, but packets of the pods' MTU do not.
-    #[serde(rename = "short")]
     MtuTooSmall,
     /// Pings from the host get a reply, but pings through the eBPF fast path or the userspace
     /// workers do not.
-    #[serde(rename = "tier")]
     DatapathFailed,
     /// The node replies on the underlay, but not through the tunnel.
-    #[serde(rename = "tunnel")]
     TunnelBlocked,
     /// The node does not reply at all.
-    #[serde(rename = "silent")]
     Unreachable,
     /// The probe could not be sent.
-    #[serde(rename = "unasked")]
     ProbeFailed,
     /// A state that only another version of Viaduct knows.
     #[default]
@@ -123,7 +109,6 @@ pub enum LostPackets {
     /// The packets from this node to the other one.
     Requests,
     /// The packets from the other node to this one.
-    #[serde(rename = "answers")]
     Replies,
     /// A value that only another version of Viaduct knows.
     #[serde(other)]

@@ -18,17 +18,18 @@ pub struct Drops {
 pub struct DropRow {
     /// The interface's name, as `viaduct interfaces` lists it. A row that is not about a single
     /// interface has `(all)` or `(several)` instead.
+    #[serde(rename = "interface")]
     pub port: String,
     /// The Kubernetes names of the affected pods, separated by commas. `None` if none is known.
     pub pod: Option<String>,
     /// What happened to the packets, and where.
-    #[serde(rename = "fate")]
     pub verdict: DropVerdict,
     /// The drop reason, such as `spoofed`. For network policies it is `ingress` or `egress`.
     pub reason: String,
     /// The number of packets.
     pub packets: u64,
     /// A one-sentence description of the reason.
+    #[serde(rename = "description")]
     pub meaning: String,
     /// The network policies that deny the packets. `None` unless the verdict is `policy` or
     /// `audit`.
@@ -59,6 +60,7 @@ pub enum DropVerdict {
     /// A userspace worker dropped the packets.
     Dropped,
     /// An eBPF program dropped the packets. These drops are counted per interface.
+    #[serde(rename = "ebpf")]
     Hook,
     /// The kernel dropped the packets at an AF_XDP socket, in conntrack or by an nftables rule.
     Kernel,

@@ -90,14 +90,11 @@ pub struct Explanation {
     pub advice: Option<String>,
     /// The name of the remote node whose network policies would deny the packet after this node has
     /// forwarded it. `None` if there is no such node.
-    #[serde(rename = "refused_by")]
     pub denied_by: Option<String>,
     /// The datapath that handles the packet.
-    #[serde(rename = "tier")]
     pub datapath: ExplainedDatapath,
     /// The reason why the packet cannot take a faster datapath than the one in `datapath`. `None`
     /// if there is no reason to report.
-    #[serde(rename = "why")]
     pub datapath_reason: Option<String>,
     /// The processing steps in order, up to the one that stops the packet.
     pub steps: Vec<Step>,
@@ -110,7 +107,6 @@ pub struct Explanation {
     /// The path MTU in bytes, if known.
     pub mtu: Option<u64>,
     /// A description of the ICMP error that the sender would receive, if any.
-    #[serde(rename = "answer")]
     pub icmp_error: Option<String>,
     /// The tunnel headers, or `None` unless the fast path or a worker encapsulates the packet.
     pub outer: Option<TunnelHeaders>,
@@ -130,7 +126,7 @@ pub struct PacketEnd {
     pub pod: Option<String>,
     /// The name of the pod's interface, as `viaduct interfaces` lists it. `None` unless the address
     /// belongs to a pod on this node.
-    #[serde(rename = "port")]
+    #[serde(rename = "interface")]
     pub endpoint: Option<String>,
     /// The node that has the address or hosts the pod, if known.
     pub node: Option<String>,
@@ -154,6 +150,7 @@ pub enum PacketVerdict {
     /// Dropped.
     Dropped,
     /// Denied by a network policy, or rejected because a Service has no endpoints.
+    #[serde(rename = "rejected")]
     Refused,
     /// A verdict that this version does not know.
     #[default]
@@ -163,12 +160,12 @@ pub enum PacketVerdict {
 
 /// The datapath that would handle an explained packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum ExplainedDatapath {
     /// The eBPF programs.
-    #[serde(rename = "hooks")]
     FastPath,
     /// A userspace worker.
+    #[serde(rename = "workers")]
     Worker,
     /// The kernel's routes and nftables. A datapath that this version does not know decodes as
     /// this variant too.
@@ -229,7 +226,6 @@ pub struct ServiceDecision {
     /// The Service, as `NAMESPACE/NAME`.
     pub service: String,
     /// The address and port that the client connects to.
-    #[serde(rename = "at")]
     pub frontend: String,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
@@ -238,13 +234,11 @@ pub struct ServiceDecision {
     /// The backend that the explanation uses as its example, or `None` if there is no backend.
     pub backend: Option<String>,
     /// The mechanism that rewrites the Service's address to the address of a backend.
-    #[serde(rename = "translated_by")]
     pub mechanism: LbMechanism,
     /// The mechanism that picks the backend: `socket-lb`, `udp-flows`, `fast-node-ports`, `dsr` or
     /// `nftables`.
     pub served_by: String,
     /// The reason for that mechanism, or `None` for socket load balancing.
-    #[serde(rename = "why")]
     pub dnat_reason: Option<String>,
 }
 

@@ -10,12 +10,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 #[serde(rename_all = "lowercase")]
 pub enum FlowVerdict {
     /// Forwarded.
-    #[serde(rename = "carried")]
     Forwarded,
     /// Dropped by the datapath.
     Dropped,
     /// Denied by a network policy.
-    #[serde(rename = "refused")]
     Denied,
     /// A verdict that this version does not know.
     #[default]
@@ -36,10 +34,9 @@ impl fmt::Display for FlowVerdict {
 
 /// The datapath that handled a packet. `Display` gives the term shown to users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum Datapath {
     /// The eBPF programs.
-    #[serde(rename = "hooks")]
     FastPath,
     /// The userspace workers.
     Workers,
@@ -88,7 +85,7 @@ pub struct FlowFilter {
 fn known_verdict<'de, D: Deserializer<'de>>(input: D) -> Result<Option<FlowVerdict>, D::Error> {
     match Option::<FlowVerdict>::deserialize(input)? {
         Some(FlowVerdict::Unknown) => Err(D::Error::custom(
-            "unknown verdict, expected one of `carried`, `dropped`, `refused`",
+            "unknown verdict, expected one of `forwarded`, `dropped`, `denied`",
         )),
         verdict => Ok(verdict),
     }
@@ -152,17 +149,14 @@ pub struct Flows {
     /// The matching flows of the last five minutes, ordered by the time of their last packet.
     pub flows: Vec<FlowRecord>,
     /// The sequence number of the agent's latest poll of the eBPF flow counters.
-    #[serde(rename = "reading")]
     pub poll_number: u64,
     /// The number of flows that were evicted because the flow table was full, counted since the
     /// agent started.
-    #[serde(rename = "forgotten")]
     pub evicted: u64,
     /// The number of packets that are counted in no flow because the flow table was full, since
     /// the agent started.
     pub overflow_packets: u64,
     /// The number of clients, such as `viaduct trace`, that are subscribed to packets.
-    #[serde(rename = "watching")]
     pub subscribers: usize,
     /// The names in the request's filter that match no known pod, namespace, Service or node. They
     /// are reported only if no flow matches and [`FlowQuery::after`] is 0.
@@ -189,10 +183,8 @@ pub struct FlowRecord {
     /// The total IP length of the initiator's packets, in bytes.
     pub bytes: u64,
     /// The number of packets that the responder sent.
-    #[serde(rename = "answer_packets")]
     pub reply_packets: u64,
     /// The total IP length of the responder's packets, in bytes.
-    #[serde(rename = "answer_bytes")]
     pub reply_bytes: u64,
     /// The round-trip time of the TCP handshake in microseconds, or `None` if none was seen.
     pub round_trip_us: Option<u64>,
@@ -206,10 +198,8 @@ pub struct FlowRecord {
     pub policies: Vec<String>,
     /// The datapath that handled the last packet from the flow's initiator. If no packet from the
     /// initiator was seen, the last packet from the responder counts instead.
-    #[serde(rename = "tier")]
     pub datapath: Datapath,
     /// The time of the first packet, in milliseconds since the Unix epoch.
-    #[serde(rename = "began_ms")]
     pub first_ms: u64,
     /// The time of the last packet, in milliseconds since the Unix epoch.
     pub last_ms: u64,
@@ -233,7 +223,6 @@ pub struct FlowEnd {
     /// The namespace of `pod`.
     pub namespace: Option<String>,
     /// The name of the pod interface in `viaduct interfaces`, or `None` if the end is not a local pod.
-    #[serde(rename = "name")]
     pub interface: Option<String>,
     /// The node that the end is on, or `None` if it is on no known node.
     pub node: Option<String>,
@@ -244,7 +233,6 @@ pub struct FlowEnd {
     pub domains: Vec<String>,
     /// Whether the source address is spoofed, which means that the sender does not own `address`.
     /// If so, the fields `pod`, `interface` and `node` identify the real sender.
-    #[serde(rename = "forged")]
     pub spoofed: bool,
 }
 
@@ -315,7 +303,6 @@ pub struct PacketRecord {
     /// The names of the network policies that denied the packet.
     pub policies: Vec<String>,
     /// The datapath that decided the verdict.
-    #[serde(rename = "tier")]
     pub datapath: Datapath,
     /// The captured bytes in hexadecimal, starting at the Ethernet header. `None` if
     /// [`PacketSubscription::bytes`] is 0.
@@ -341,7 +328,7 @@ mod tests {
         for (text, verdict) in [
             ("{}", None),
             (r#"{"verdict":null}"#, None),
-            (r#"{"verdict":"refused"}"#, Some(FlowVerdict::Denied)),
+            (r#"{"verdict":"denied"}"#, Some(FlowVerdict::Denied)),
         ] {
             let filter: FlowFilter = from_str(text).expect("a filter");
             assert_eq!(filter.verdict, verdict, "{text}");
@@ -358,7 +345,7 @@ mod tests {
         let datapaths = [Datapath::FastPath, Datapath::Workers, Datapath::Kernel];
         assert_eq!(
             to_string(&(verdicts, datapaths)).expect("JSON"),
-            r#"[["carried","dropped","refused"],["hooks","workers","kernel"]]"#
+            r#"[["forwarded","dropped","denied"],["fast_path","workers","kernel"]]"#
         );
     }
 

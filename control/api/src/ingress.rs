@@ -70,7 +70,6 @@ pub struct IngressRoutes {
     /// The problems with Ingresses, Gateways and routes, the most serious first.
     pub problems: Vec<ProblemReport>,
     /// The errors in reading objects from the API server or from manifests.
-    #[serde(rename = "source")]
     pub source_problems: Vec<String>,
 }
 
@@ -119,7 +118,7 @@ pub struct RouteReport {
     pub denied_by: Option<String>,
 }
 
-/// A problem with an object, as `ingress routes --json` shows it.
+/// A problem with an object, as `ingress routes -o json` shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProblemReport {

@@ -73,6 +73,5 @@ pub struct KeyStatus {
     pub used: bool,
     /// The number of seconds since the node last received a message encrypted with this key. `None`
     /// if it has received no such message.
-    #[serde(rename = "heard_s")]
     pub last_received_s: Option<u64>,
 }

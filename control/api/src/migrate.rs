@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::finding::{Finding, Verdict};
 
-/// The output of `viaduct check --migrate --json`.
+/// The output of `viaduct check --migrate -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {
     /// The path that was read, or the URL of the API server.
     pub source: String,
     /// Whether everything was read and nothing is refused.
+    #[serde(rename = "ok")]
     pub good: bool,
     /// The objects, with the worst verdict first.
     pub objects: Vec<ObjectVerdict>,

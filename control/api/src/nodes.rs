@@ -12,7 +12,6 @@ pub struct Nodes {
     /// The number of known remote nodes.
     pub known: usize,
     /// The number of remote nodes without a problem.
-    #[serde(rename = "well")]
     pub healthy: usize,
     /// The remote nodes: first those with a problem, then those with the most traffic. In a large
     /// cluster the list is truncated.

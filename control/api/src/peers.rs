@@ -23,15 +23,13 @@ pub struct Peers {
     /// The peers that this node contacts to join the cluster.
     pub configured: Vec<ConfiguredPeer>,
     /// The routes and pods that were configured or announced, but rejected.
-    #[serde(rename = "unused")]
     pub rejected: Vec<Rejection>,
     /// The number of gossip datagrams rejected since the agent started, by reason.
-    #[serde(rename = "refused")]
     pub rejected_datagrams: BTreeMap<String, u64>,
     /// The number of gossip records rejected since the agent started, by reason.
-    #[serde(rename = "records_refused")]
     pub rejected_records: BTreeMap<String, u64>,
     /// A one-sentence description of each reason in `rejected_datagrams` and `rejected_records`.
+    #[serde(rename = "descriptions")]
     pub meanings: BTreeMap<String, String>,
     /// The nodes that speak gossip protocol version 1. `None` if this node does not use gossip.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -69,7 +67,6 @@ pub struct Peer {
     /// The node's prefixes, in CIDR notation.
     pub prefixes: Vec<String>,
     /// The seconds since gossip discovered the node. `None` without gossip.
-    #[serde(rename = "known_for_s")]
     pub age_s: Option<u64>,
     /// Whether the local node uses a route that this peer announced. Always `true` if gossip is
     /// off.
@@ -122,7 +119,6 @@ pub enum PeerDetails {
         /// The reason why the route is unresolved.
         reason: String,
         /// The suggested fix, if one is known.
-        #[serde(rename = "mend")]
         fix: Option<String>,
     },
 }
@@ -135,10 +131,9 @@ pub enum PeerState {
     #[serde(rename = "this node")]
     ThisNode,
     /// The node responds to gossip.
-    #[serde(rename = "answers")]
+    #[serde(rename = "alive")]
     Responding,
     /// The node does not respond to gossip.
-    #[serde(rename = "silent")]
     Unresponsive,
     /// The node does not respond to gossip. In addition, a gossip record with the same node name
     /// but a different key was rejected.
@@ -190,10 +185,8 @@ pub struct ConfiguredPeer {
     /// The addresses and ports at which the peer is probed. Empty until its name resolves.
     pub addresses: Vec<String>,
     /// The seconds since the last datagram from the peer. `None` if it has never responded.
-    #[serde(rename = "heard_s")]
     pub last_received_s: Option<u64>,
     /// The seconds since this node started probing the peer.
-    #[serde(rename = "asked_for_s")]
     pub probed_for_s: u64,
     /// The last DNS or send error, if any.
     pub error: Option<String>,
@@ -220,7 +213,7 @@ mod tests {
         for details in [
             json!({}),
             json!({ "incarnation": 1, "change": 2, "reason": null }),
-            json!({ "reason": "no route", "mend": "add one" }),
+            json!({ "reason": "no route", "fix": "add one" }),
         ] {
             let mut wire = serde_json::to_value(Peer::default()).expect("JSON");
             for (key, value) in details.as_object().expect("an object") {

@@ -191,7 +191,6 @@ pub struct PortDifference {
     /// The destination port.
     pub port: u16,
     /// The clients that would be newly denied.
-    #[serde(rename = "refused")]
     pub denied: Vec<PodGroup>,
     /// The clients that would be newly allowed.
     pub allowed: Vec<PodGroup>,
@@ -245,10 +244,8 @@ pub struct TrafficCheck {
     /// The number of policies in the file.
     pub policies: usize,
     /// The number of distinct combinations of client, server and port that were evaluated.
-    #[serde(rename = "talks")]
     pub evaluated: usize,
     /// The connections that would be newly denied.
-    #[serde(rename = "refused")]
     pub denied: Vec<RecordedConnection>,
     /// The connections that would be newly allowed.
     pub allowed: Vec<RecordedConnection>,

@@ -14,7 +14,7 @@ pub struct Ports {
     /// One row for the underlay interface, followed by one for each pod interface. If interfaces
     /// that have been removed had any traffic, a final row with the state [`PortState::Gone`] holds
     /// the sum of their counters.
-    #[serde(serialize_with = "with_nulls")]
+    #[serde(rename = "interfaces", serialize_with = "with_nulls")]
     pub ports: Vec<Port>,
 }
 
@@ -43,7 +43,7 @@ pub struct Port {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The suggested fix for an interface that is down, if there is one.
-    #[serde(rename = "mend", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
     /// The name of the pod's network. `None` unless this is a pod interface.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,7 +72,6 @@ pub struct Port {
     /// The traffic of all datapaths together, including the kernel fallback.
     pub total: TrafficCounters,
     /// The traffic of the eBPF fast path.
-    #[serde(rename = "hooks")]
     pub fast_path: FastPathTraffic,
     /// The traffic of the userspace workers.
     #[serde(flatten)]
@@ -92,7 +91,7 @@ pub struct Port {
     pub kernel_drops: Option<u64>,
     /// The statistics of the interface's AF_XDP sockets. `None` in the row that sums the counters
     /// of removed interfaces.
-    #[serde(rename = "kernel", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub sockets: Option<SocketCounters>,
 }
 
@@ -117,7 +116,7 @@ impl Port {
         let (underlay, pod) = (self.is_underlay(), self.is_pod());
         let fields = [
             ("reason", underlay && self.reason.is_none()),
-            ("mend", underlay && self.fix.is_none()),
+            ("fix", underlay && self.fix.is_none()),
             ("mac", pod && self.mac.is_none()),
             ("pod", pod && self.pod.is_none()),
             ("labels", pod && self.labels.is_none()),
@@ -299,7 +298,6 @@ pub struct FastPathTraffic {
     pub forwarded: TrafficCounters,
     /// Packets that were dropped because the interface had used up its share of the queue to the
     /// workers.
-    #[serde(rename = "refused")]
     pub over_quota: u64,
 }
 
@@ -325,7 +323,7 @@ mod tests {
     fn null_fields_depend_on_the_kind_of_row() {
         let pod_nulls = ["attached_index", "device", "labels", "mac", "pod"];
         for (id, expected) in [
-            (Some(0), &["device", "mend", "reason"][..]),
+            (Some(0), &["device", "fix", "reason"][..]),
             (Some(1), &pod_nulls[..]),
             (None, &[][..]),
         ] {
@@ -335,7 +333,7 @@ mod tests {
             };
             let reply = Ports { ports: vec![port] };
             let json = serde_json::to_value(&reply).unwrap();
-            let row = json["ports"][0].as_object().unwrap();
+            let row = json["interfaces"][0].as_object().unwrap();
             let nulls: Vec<_> = row.keys().filter(|key| row[*key].is_null()).collect();
             assert_eq!(nulls, expected, "{id:?}");
             assert_eq!(serde_json::from_value::<Ports>(json).unwrap(), reply);

@@ -11,7 +11,6 @@ pub struct Problem {
     /// A one-sentence description of the problem.
     pub text: String,
     /// The suggested fix: a command, or a change to make. `None` if there is no suggestion.
-    #[serde(rename = "mend")]
     pub fix: Option<String>,
     /// Whether the problem makes the node not ready.
     pub not_ready: bool,

@@ -12,10 +12,10 @@ pub struct Routes {
     pub routes: Vec<Route>,
     /// The configured or announced entries that the agent rejected and that overlap the queried
     /// prefix. `None` if no prefix was queried.
-    #[serde(rename = "not_used", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub rejected: Option<Vec<Rejection>>,
     /// This node's pod prefixes that overlap the queried prefix. `None` if no prefix was queried.
-    #[serde(rename = "own", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub local: Option<Vec<LocalPrefix>>,
 }
 
@@ -43,7 +43,7 @@ pub struct Route {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
     /// The origin of `mtu`. `None` if the route is unresolved.
-    #[serde(rename = "mtu_by", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu_source: Option<MtuSource>,
     /// The largest pod packet that fits in the tunnel, in bytes. `None` if the route is unresolved.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,14 +62,13 @@ pub struct Route {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The suggested fix for an unresolved route. `None` if it is resolved.
-    #[serde(rename = "mend", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
     /// Where the route was learned from. `None` if it is being withdrawn.
     pub source: Option<Source>,
     /// The name of the node that the route points to, if known.
     pub node: Option<String>,
     /// The seconds since gossip discovered that node. `None` if gossip does not know the node.
-    #[serde(rename = "known_for_s")]
     pub age_s: Option<u64>,
 }
 
@@ -161,15 +160,13 @@ pub struct Rejection {
     /// The node that announced the entry, or this node if the entry is configured here.
     pub node: String,
     /// The rejected item, such as a prefix, an address or a pod name.
-    #[serde(rename = "what")]
     pub entry: String,
     /// The reason for the rejection, in one sentence.
-    #[serde(rename = "why")]
     pub reason: String,
     /// Where the entry came from.
     pub source: Source,
     /// A command or configuration change that fixes the problem, if one is known.
-    #[serde(rename = "mend", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
     /// Whether the rejection is only informational, because it does not affect connectivity.
     pub notice: bool,

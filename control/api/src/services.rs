@@ -23,7 +23,6 @@ pub struct Frontend {
     #[serde(rename = "type")]
     pub kind: String,
     /// The frontend's IP address and port.
-    #[serde(rename = "at")]
     pub address: String,
     /// The transport protocol, in lower case.
     pub protocol: String,
@@ -31,18 +30,15 @@ pub struct Frontend {
     pub backends: Vec<String>,
     /// The backends for external clients under `externalTrafficPolicy: Local`. `None` if external
     /// clients use `backends`.
-    #[serde(rename = "backends_outside")]
     pub external_backends: Option<Vec<String>>,
     /// The pod and node of each backend, keyed by the backend's address and port. `None` if the
     /// reply lists too many backends to include them.
     pub pods: Option<BTreeMap<String, BackendPod>>,
     /// What happens to a connection if there is no backend: `refused` or `dropped`.
-    #[serde(rename = "unanswered")]
     pub no_backend: String,
     /// The timeout of `ClientIP` session affinity, in seconds. `None` without affinity.
     pub affinity_s: Option<u64>,
     /// The allowed client prefixes (`loadBalancerSourceRanges`). `None` allows every client.
-    #[serde(rename = "clients")]
     pub source_ranges: Option<Vec<String>>,
 }
 

@@ -40,10 +40,9 @@ pub struct Status {
     /// The userspace workers.
     pub workers: Vec<Worker>,
     /// Counters, by verdict, of the packets that the eBPF programs did not forward themselves.
-    #[serde(rename = "xdp")]
+    #[serde(rename = "ebpf")]
     pub bpf_verdicts: BpfVerdicts,
     /// Packets that the eBPF fast path has forwarded.
-    #[serde(rename = "carried")]
     pub fast_path_packets: u64,
     /// The packets of each datapath since the agent started.
     pub datapaths: DatapathPackets,
@@ -53,7 +52,6 @@ pub struct Status {
     /// The version number of the forwarding table that the datapath uses.
     pub epoch: u64,
     /// The number of local pods.
-    #[serde(rename = "ports")]
     pub pods: usize,
     /// The number of local pods that network policies select, also in audit mode.
     pub isolated: usize,
@@ -68,6 +66,7 @@ pub struct Status {
     /// The number of known remote nodes.
     pub known_peers: usize,
     /// The number of remote nodes that have a problem.
+    #[serde(rename = "unhealthy_peers")]
     pub bad_peers: usize,
     /// The Services that this node load-balances, or `None` if its Service proxy is off.
     pub services: Option<ServiceCounts>,
@@ -78,10 +77,8 @@ pub struct Status {
     /// The smallest pod MTU of all resolved routes, or `None` if there are none.
     pub pod_mtu: Option<u16>,
     /// The number of routes and pods that the agent has rejected.
-    #[serde(rename = "not_used")]
     pub rejected: usize,
     /// The kernel fallback, or `None` if it is disabled.
-    #[serde(rename = "slow_path")]
     pub kernel_fallback: Option<KernelFallback>,
     /// The encryption between nodes, or `None` if it is off.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -172,20 +169,16 @@ pub struct Worker {
     /// The thread's CPU time in milliseconds, or `None` if procfs does not list the thread.
     pub cpu_ms: Option<u64>,
     /// The CPU on which the thread last ran, or `None` if procfs does not list the thread.
-    #[serde(rename = "processor")]
     pub cpu: Option<u64>,
     /// The worker's recent CPU usage, in percent of one core. `None` if the agent has no earlier
     /// sample to compare with.
     pub load: Option<u64>,
     /// The recent average number of packets received per iteration of the polling loop. `None` if
     /// the agent has no earlier sample to compare with.
-    #[serde(rename = "packets_per_turn")]
     pub packets_per_iteration: Option<u64>,
     /// Iterations of the polling loop. Each iteration visits every queue.
-    #[serde(rename = "turns")]
     pub iterations: u64,
     /// The number of times that the worker slept because it was idle.
-    #[serde(rename = "waits")]
     pub sleeps: u64,
     /// Packets received, from all interfaces.
     pub rx_packets: u64,
@@ -204,7 +197,6 @@ pub struct Worker {
     /// Partial transport checksums that the worker completed.
     pub checksums_finished: u64,
     /// Packets that missed the worker's flow cache.
-    #[serde(rename = "staged")]
     pub cache_misses: u64,
     /// The number of times that a fill ring was not fully refilled because no frame was free.
     pub short_fills: u64,
@@ -212,24 +204,23 @@ pub struct Worker {
     pub icmp_errors: u64,
     /// The number of ICMP errors that were suppressed, either by the rate limit or because the
     /// offending packet is of a kind that must not trigger an ICMP error.
+    #[serde(rename = "icmp_errors_suppressed")]
     pub icmp_errors_withheld: u64,
 }
 
 /// Whether a worker thread is running and responsive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum WorkerState {
     /// The worker's heartbeat is recent.
-    #[serde(rename = "alive")]
     Alive,
     /// The worker's heartbeat has stopped.
-    #[serde(rename = "silent")]
     Unresponsive,
     /// The worker has panicked.
-    #[serde(rename = "ended")]
     Exited,
     /// A state that this version does not know.
     #[default]
-    #[serde(rename = "unknown", other)]
+    #[serde(other)]
     Unknown,
 }
 
@@ -257,6 +248,7 @@ pub struct BpfVerdicts {
     pub stale: u64,
     /// Packets that were dropped because no worker was running and the agent is configured to fail
     /// closed.
+    #[serde(rename = "fail_closed")]
     pub closed: u64,
     /// A pod used a spoofed source MAC or IP address.
     pub spoofed: u64,
@@ -266,7 +258,6 @@ pub struct BpfVerdicts {
     pub tunnel_from_pod: u64,
     /// Packets that were dropped because they needed to be forwarded by the kernel, and their
     /// overlay network has no kernel fallback.
-    #[serde(rename = "no_slow_path")]
     pub no_kernel_fallback: u64,
     /// A pod sent a multicast or broadcast packet that is not neighbour discovery.
     pub multicast: u64,
@@ -311,7 +302,6 @@ pub struct RecentTraffic {
     /// The length of the interval, in seconds.
     pub seconds: u64,
     /// Packets that the eBPF fast path forwarded.
-    #[serde(rename = "hooks")]
     pub fast_path: u64,
     /// Packets that workers received.
     pub workers: u64,
@@ -357,7 +347,6 @@ pub struct DnsServer {
     /// The addresses and ports of the default upstream servers.
     pub upstreams: Vec<String>,
     /// The number of queries by outcome, such as `cluster` or `forwarded`.
-    #[serde(rename = "questions")]
     pub queries: BTreeMap<String, u64>,
 }
 
@@ -368,7 +357,6 @@ pub struct LoadBalancer {
     /// The number of Services that have a load-balancer IP.
     pub services: usize,
     /// The IPs that this node announces with ARP and NDP.
-    #[serde(rename = "answers_for")]
     pub announced: Vec<IpAddr>,
     /// The IPs that this node does not announce, or only as a last resort.
     pub withheld: Vec<WithheldIp>,

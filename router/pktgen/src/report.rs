@@ -153,7 +153,7 @@ impl PktgenReport {
             }
         };
         json!({
-            "wanted_per_s": self.target_rate,
+            "target_per_s": self.target_rate,
             "seconds": c.seconds,
             "sent": c.sent,
             "sent_bytes": c.sent_bytes,

@@ -7,7 +7,6 @@ use clap::{Arg, Command, CommandFactory};
 use crate::client::AgentClient;
 use crate::commands::{Cli, KubectlPlugin};
 use crate::golden_file::assert_golden;
-use crate::output::json::renames::{COMMANDS, Rename, Renames};
 
 const INTRODUCTION: &str = "\
 # Command line
@@ -26,8 +25,8 @@ const JSON_OUTPUT: &str = r#"
 ## JSON output
 
 The field names of `-o json` are stable, and releases may add more. A field that does not apply is
-null or absent. The types in [`control/api/src/`](../control/api/src) describe the replies, with
-[some fields renamed](#json-names). These are the main fields:
+null or absent. The types in [`control/api/src/`](../control/api/src) describe the replies.
+These are the main fields:
 
 | Command | Fields |
 |---|---|
@@ -45,15 +44,6 @@ null or absent. The types in [`control/api/src/`](../control/api/src) describe t
 `flows --follow` and `trace` print one object per line. A line `{"lost": N}` means that N packets
 were skipped.
 "#;
-
-const JSON_NAMES: &str = "
-### JSON names
-
-`-o json` and `--json` differ only in these names.
-
-| Command | `--json` | `-o json` |
-|---|---|---|
-";
 
 /// The heading of the section that documents both the kubectl plugin and `viaduct kubectl`.
 const PLUGIN: &str = "kubectl viaduct";
@@ -165,25 +155,6 @@ fn describe(page: &mut String, path: &str, command: &Command, common: &[String])
     }
 }
 
-/// Appends a table row for each rename in the object at `path`.
-fn describe_renames(page: &mut String, command: &str, path: &str, renames: Renames) {
-    for entry in renames {
-        match *entry {
-            Rename::Field(old, new) => {
-                writeln!(page, "| `{command}` | `{old}` | `{path}.{new}` |").unwrap();
-            }
-            Rename::Variant(field, old, new) => {
-                let new = format!("{path}.{field}: \"{new}\"");
-                writeln!(page, "| `{command}` | `\"{old}\"` | `{new}` |").unwrap();
-            }
-            Rename::Within(field, inner) => {
-                describe_renames(page, command, &format!("{path}.{field}"), inner);
-            }
-            Rename::Include(shared) => describe_renames(page, command, path, shared),
-        }
-    }
-}
-
 #[test]
 fn cli_page() {
     let common = rows(&<AgentClient as clap::Args>::augment_args(Command::new(
@@ -193,9 +164,5 @@ fn cli_page() {
     describe(&mut page, "viaduct", &Cli::command(), &common);
     describe(&mut page, PLUGIN, &KubectlPlugin::command(), &common);
     page += JSON_OUTPUT;
-    page += JSON_NAMES;
-    for (command, renames) in COMMANDS {
-        describe_renames(&mut page, command, "", renames);
-    }
     assert_golden(&[("../../../docs/cli.md", page)]);
 }

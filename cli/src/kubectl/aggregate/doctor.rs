@@ -19,7 +19,6 @@ pub(crate) const DOCTOR: ClusterQuery<Reply, ClusterDiagnosis> = ClusterQuery {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reply {
-    #[serde(rename = "nodes")]
     paths: Vec<Verbatim<PathReport>>,
     problems: Vec<Verbatim<Problem>>,
     #[serde(flatten)]

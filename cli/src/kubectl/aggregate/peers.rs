@@ -8,7 +8,7 @@ use viaduct_api::peers::{PeerState, Peers};
 use viaduct_api::routes::{RouteState, Routes};
 
 use super::{ClusterQuery, PerNode};
-use crate::kubectl::report::{ClusterPeers, ClusterReport, NodeReach, Observer, UnseenNode};
+use crate::kubectl::report::{ClusterPeers, ClusterReport, NodeReach, Observer, UnreachableNode};
 
 /// The query that runs the `peers` subcommand on every node. Older agents that lack gossip support
 /// reject `peers`, so the query falls back to the `routes` subcommand on their nodes.
@@ -74,9 +74,9 @@ fn merge(summaries: PerNode<Summary>) -> ClusterReport<ClusterPeers> {
     for (node, summary) in summaries {
         nodes.push(NodeReach {
             node: node.clone(),
-            sees: summary.others.saturating_sub(summary.unreachable.len()),
+            reaches: summary.others.saturating_sub(summary.unreachable.len()),
             others: summary.others,
-            seen_by: 0,
+            reached_by: 0,
         });
         for (other, reason) in summary.unreachable {
             let observer = Observer {
@@ -88,20 +88,20 @@ fn merge(summaries: PerNode<Summary>) -> ClusterReport<ClusterPeers> {
     }
     for row in &mut nodes {
         let missed = missed_by.get(&row.node).map_or(0, Vec::len);
-        row.seen_by = replied.saturating_sub(1 + missed);
+        row.reached_by = replied.saturating_sub(1 + missed);
     }
-    let unseen = missed_by.into_iter().map(|(node, mut observers)| {
+    let unreachable = missed_by.into_iter().map(|(node, mut observers)| {
         // Count the nodes that replied, excluding this one.
         let others = replied - usize::from(nodes.iter().any(|it| it.node == node));
-        let not_seen_by = observers.len();
+        let not_reached_by = observers.len();
         observers.truncate(MAX_LISTED_NODES);
-        UnseenNode {
+        UnreachableNode {
             node,
-            seen_by: others.saturating_sub(not_seen_by),
-            not_seen_by,
+            reached_by: others.saturating_sub(not_reached_by),
+            not_reached_by,
             observers,
         }
     });
-    let unseen: Vec<_> = unseen.collect();
-    ClusterReport::new(unseen.is_empty(), ClusterPeers { nodes, unseen })
+    let unreachable: Vec<_> = unreachable.collect();
+    ClusterReport::new(unreachable.is_empty(), ClusterPeers { nodes, unreachable })
 }

@@ -10,7 +10,7 @@ use viaduct_api::socket::to_json;
 use viaduct_api::status::{RecentTraffic, Status};
 
 use super::*;
-use crate::kubectl::report::{NodeReach, Observer, UnseenNode};
+use crate::kubectl::report::{NodeReach, Observer, UnreachableNode};
 use crate::output;
 use crate::output::print::escaped;
 
@@ -140,28 +140,28 @@ fn nodes_disagree_about_others() {
             ("c", peers(from_c)),
         ],
     );
-    let unseen = |node: &str, observer: &str, reason: &str| UnseenNode {
+    let unreachable = |node: &str, observer: &str, reason: &str| UnreachableNode {
         node: node.into(),
-        seen_by: 1,
-        not_seen_by: 1,
+        reached_by: 1,
+        not_reached_by: 1,
         observers: vec![Observer {
             node: observer.into(),
             reason: reason.into(),
         }],
     };
     assert_eq!(
-        report.merged.unseen,
+        report.merged.unreachable,
         [
-            unseen("a", "c", "no route"),
-            unseen("b", "c", "not known"),
-            unseen("c", "a", "silent")
+            unreachable("a", "c", "no route"),
+            unreachable("b", "c", "not known"),
+            unreachable("c", "a", "silent")
         ]
     );
     let row = NodeReach {
         node: "c".into(),
-        sees: 0,
+        reaches: 0,
         others: 2,
-        seen_by: 1,
+        reached_by: 1,
     };
     assert_eq!(report.merged.nodes[2], row);
     let text = text_of(&report, output::cluster_peers_text);

@@ -161,7 +161,7 @@ pub(super) fn diagnose(
         CheckSummary {
             check: name.to_owned(),
             description: description.to_owned(),
-            tried: *tried,
+            attempted: *tried,
             failed: failures.len(),
             failures: listed.collect(),
             likely_cause: (!failures.is_empty()).then(|| kind.likely_cause(&failed, missing)),

@@ -1,4 +1,4 @@
-//! The result of `kubectl viaduct connectivity`, as `--json` prints it.
+//! The result of `kubectl viaduct connectivity`, as `-o json` prints it.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,17 +18,14 @@ pub(crate) struct ConnectivityReport {
 pub(crate) struct CheckSummary {
     /// The identifier of the kind, such as `node-port`.
     pub(crate) check: String,
-    #[serde(rename = "what")]
     pub(crate) description: String,
     /// The number of checks that ran.
-    #[serde(rename = "asked")]
-    pub(crate) tried: usize,
+    pub(crate) attempted: usize,
     /// The number of checks that failed. The `failures` list can be truncated, so it can have fewer
     /// entries.
     pub(crate) failed: usize,
     pub(crate) failures: Vec<FailedCheck>,
     /// The likely cause of the failures, or `None` if there are none.
-    #[serde(rename = "means")]
     pub(crate) likely_cause: Option<String>,
 }
 

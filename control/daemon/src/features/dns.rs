@@ -60,7 +60,7 @@ impl FeatureStatus for Option<DnsServerStatus> {
         reply.features.insert("dns".to_owned(), is_on);
         reply.dns = self.as_ref().map(|status| {
             let counts = status.counts.iter();
-            let queries = counts.map(|(outcome, count)| (outcome.label().to_owned(), *count));
+            let queries = counts.map(|(outcome, count)| (status_name(outcome.label()), *count));
             DnsServer {
                 listening: status.listening.iter().map(ToString::to_string).collect(),
                 upstreams: status.upstreams.iter().map(ToString::to_string).collect(),
@@ -68,6 +68,17 @@ impl FeatureStatus for Option<DnsServerStatus> {
             }
         });
     }
+}
+
+/// Returns the name that `status` gives to the outcome with this metric label.
+fn status_name(label: &str) -> String {
+    let name = match label {
+        "stranger" => "external-client",
+        "silent-client" => "idle-client",
+        "too-many-questions" => "too-many-queries",
+        other => other,
+    };
+    name.to_owned()
 }
 
 /// Adds the metrics of queries, responses and the cache.

@@ -254,7 +254,7 @@ mod tests {
         let json = serde_json::to_value(pod_port(&status)).unwrap();
         assert_eq!(json["state"], "down");
         assert_eq!(json["reason"], "gone");
-        assert_eq!(json["mend"], "wait");
+        assert_eq!(json["fix"], "wait");
         assert_eq!(json["mac"], "02:00:00:00:00:01");
     }
 }

@@ -106,8 +106,8 @@ function here(state) {
 }
 
 function problem(it) {
-  const mend = it.mend === null ? null : el("div", { class: "small" }, `To fix it: ${it.mend}`);
-  return el("div", { class: it.not_ready ? "problem" : "problem minor" }, it.text, mend);
+  const fix = it.fix === null ? null : el("div", { class: "small" }, `To fix it: ${it.fix}`);
+  return el("div", { class: it.not_ready ? "problem" : "problem minor" }, it.text, fix);
 }
 
 function drops(list) {
@@ -118,7 +118,7 @@ function drops(list) {
     el(
       "tr",
       {},
-      el("td", {}, el("b", { class: it.rate > 0 ? "warn" : "" }, it.reason), el("div", { class: "quiet small" }, it.most_at === "(all)" ? it.meaning : `${it.meaning} Most at ${it.most_at}.`)),
+      el("td", {}, el("b", { class: it.rate > 0 ? "warn" : "" }, it.reason), el("div", { class: "quiet small" }, it.top_interface === "(all)" ? it.description : `${it.description} Most at ${it.top_interface}.`)),
       el("td", { class: "number" }, short(it.rate)),
       el("td", { class: "number" }, short(it.packets)),
     );
@@ -134,7 +134,7 @@ function services(found) {
   const names = new Map();
   for (const it of found.shown) {
     const known = names.get(it.service) ?? { ...it, places: [] };
-    known.places.push(`${it.at}/${it.protocol}`);
+    known.places.push(`${it.address}/${it.protocol}`);
     names.set(it.service, known);
   }
   const backend = (it, at) => {
@@ -200,7 +200,7 @@ function show(state) {
   draw("here", state.now, () => here(state));
   get("pods-title").textContent = plural(state.pods, "pod");
   draw("pods", now.pods, () => some("pods", now.pods, pod));
-  const bad = nodes.known - nodes.well;
+  const bad = nodes.known - nodes.healthy;
   get("nodes-title").textContent = plural(nodes.known, "other node") + (bad > 0 ? `, ${bad} with a problem` : "");
   draw("nodes", [nodes.nodes, now.nodes], () => some("nodes", nodes.nodes, (it, at) => node(it, now.nodes[at])));
   draw("drops", now.drops, () => drops(now.drops));

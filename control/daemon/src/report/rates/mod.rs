@@ -122,14 +122,14 @@ pub struct DropRate {
     /// The drop reason, as `viaduct drops` names it.
     pub reason: String,
     /// A one-sentence description of the reason.
-    pub meaning: String,
+    pub description: String,
     /// Dropped packets per second.
     pub rate: u64,
     /// The total number of dropped packets.
     pub packets: u64,
     /// The pod or interface that had the most drops for this drop reason between the two snapshots.
     /// If several are tied, the one with the highest total drop count is chosen.
-    pub most_at: String,
+    pub top_interface: String,
 }
 
 /// A remote node's health and traffic rates.
@@ -170,7 +170,7 @@ pub struct NodeRates {
     /// The number of known remote nodes.
     pub peers: usize,
     /// The number of other nodes that have a problem.
-    pub bad_peers: usize,
+    pub unhealthy_peers: usize,
     /// The remote nodes. In a large cluster the list is truncated. Nodes with problems come first,
     /// followed by the nodes with the most total traffic.
     pub nodes: Vec<PeerRates>,
@@ -250,7 +250,7 @@ impl NodeRates {
             pods,
             drops: drops(span, &before.drops, &now.drops),
             peers: now.nodes.known,
-            bad_peers: now.nodes.known.saturating_sub(now.nodes.healthy),
+            unhealthy_peers: now.nodes.known.saturating_sub(now.nodes.healthy),
             nodes: now.nodes.nodes.iter().map(peer).collect(),
         }
     }
@@ -358,10 +358,10 @@ fn drops(span: RateInterval, before: &Drops, now: &Drops) -> Vec<DropRate> {
             (packets.saturating_sub(before), *packets)
         };
         DropRate {
-            meaning: it.meaning,
+            description: it.meaning,
             rate: span.rate(earlier.map_or(0, DropTotals::packets), packets),
             packets,
-            most_at: it.ports.into_iter().max_by_key(new).unwrap_or_default().0,
+            top_interface: it.ports.into_iter().max_by_key(new).unwrap_or_default().0,
             reason,
         }
     });

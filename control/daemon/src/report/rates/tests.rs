@@ -129,7 +129,7 @@ fn counts_become_rates() {
     let drops = now
         .drops
         .iter()
-        .map(|it| (&it.reason[..], it.rate, it.packets, &it.most_at[..]));
+        .map(|it| (&it.reason[..], it.rate, it.packets, &it.top_interface[..]));
     let wanted = [
         ("policy (ingress)", 100, 250, "x"),
         ("spoofed", 6, 115, "shop/web"),

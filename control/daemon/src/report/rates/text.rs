@@ -29,10 +29,10 @@ impl NodeRates {
             let _ = writeln!(
                 out,
                 "drops {}: {} packets/s, {} total, most at {}",
-                it.reason, it.rate, it.packets, it.most_at
+                it.reason, it.rate, it.packets, it.top_interface
             );
         }
-        let (known, bad) = (self.peers, self.bad_peers);
+        let (known, bad) = (self.peers, self.unhealthy_peers);
         let _ = writeln!(out, "peers: {known} known, {bad} with a problem");
         for node in &self.nodes {
             let traffic = node
