@@ -141,7 +141,7 @@ class ViaductCluster(Cluster):
         sandbox.wait_for(f"the network of {self.name}", is_verified)
 
     def status(self, node: Node) -> Json:
-        return dict(json.loads(sandbox.run(self.binaries / "viaduct", "status", "--json", "--node", node.name)))
+        return dict(json.loads(sandbox.run(self.binaries / "viaduct", "status", "-o", "json", "--node", node.name)))
 
     def add_pod(self, pod: str, node: Node) -> str:
         """Calls the CNI plugin as a container runtime does, and returns the pod's IP."""
@@ -199,8 +199,8 @@ class ViaductCluster(Cluster):
     def verify(self) -> None:
         for node in self.pods:
             status = self.status(node)
-            if (status["ports"], status["routes"]) != (self.pods_per_node, self.routes):
-                fail(f"{node.name} has {status['ports']} pods and {status['routes']} routes")
+            if (status["pods"], status["routes"]) != (self.pods_per_node, self.routes):
+                fail(f"{node.name} has {status['pods']} pods and {status['routes']} routes")
         if self.external:
             self.verify_node_port()
             return

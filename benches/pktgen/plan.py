@@ -150,7 +150,7 @@ def outcome(text):
 
 
 def report(options, outcomes, before, after, interrupted):
-    """As `viaduct pktgen --json`; what is not measured is null."""
+    """As `viaduct pktgen -o json`; what is not measured is null."""
     seconds = max(o["seconds"] for o in outcomes)
     sent = sum(o["packets"] for o in outcomes)
     got = (after[0] - before[0], after[1] - before[1]) if before else (None, None)
@@ -161,7 +161,7 @@ def report(options, outcomes, before, after, interrupted):
         return count / seconds if seconds > 0 else 0.0
 
     return {
-        "wanted_per_s": options.rate,
+        "target_per_s": options.rate,
         "seconds": seconds,
         "sent": sent,
         "sent_bytes": sum(o["bytes"] for o in outcomes),
@@ -185,8 +185,8 @@ def text(told):
         return f"{what:<10} {count:>12} packets, {rate:.0f}/s, {gigabits:.3f} Gbit/s"
 
     lines = [line("sent", told["sent"], told["sent_per_s"], told["sent_bytes"])]
-    if told["wanted_per_s"] and told["sent_per_s"] < told["wanted_per_s"] * 0.98:
-        lines.append(f"the rate of {told['wanted_per_s']}/s was not reached: the generator, or an interface, is the limit")
+    if told["target_per_s"] and told["sent_per_s"] < told["target_per_s"] * 0.98:
+        lines.append(f"the rate of {told['target_per_s']}/s was not reached: the generator, or an interface, is the limit")
     if told["received"] is None:
         lines.append("nobody counted what arrived: --receive names an interface that does")
     else:

@@ -42,7 +42,7 @@ fn assert_counted_once(mode: TestAttachMode) {
         }
         for agent in &cluster.agents {
             wait_for("the flow's counters", || {
-                let flows = decode::<Flows>(&agent.command("flows --json").1).flows;
+                let flows = decode::<Flows>(&agent.command("flows -o json").1).flows;
                 let mut ours = flows.iter().filter(|it| it.to.port == Some(PORT));
                 ours.any(|it| (it.packets, it.bytes) == (200, 200 * length))
             });

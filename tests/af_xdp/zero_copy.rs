@@ -186,7 +186,10 @@ fn the_switch_selects_zero_copy_and_keeps_policies() {
     let [web, _, far] = &cluster.pods;
     for agent in &cluster.agents {
         await_mode(agent, true);
-        assert_eq!(agent.query("ports")["ports"][1]["device"]["xdp"], "generic");
+        assert_eq!(
+            agent.query("ports")["interfaces"][1]["device"]["xdp"],
+            "generic"
+        );
     }
     web.namespace.await_ping(&far.v4());
     let before = by_workers(&cluster.agents[1]);

@@ -10,7 +10,7 @@ use crate::common::{AgentSetup, CLUSTER, LONG_HEARTBEAT, TestAgent, Testbed, run
 fn check_reported_until(agent: &TestAgent, text: &str, fix: impl FnOnce()) {
     wait_for(text, || agent.problems_text().contains(text));
     wait_for("readiness", || agent.status().ready);
-    let (is_healthy, output) = agent.command("doctor --json");
+    let (is_healthy, output) = agent.command("doctor -o json");
     assert!(!is_healthy && output.contains(text), "{output}");
     fix();
     wait_for("the report to end", || {

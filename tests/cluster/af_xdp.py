@@ -37,7 +37,7 @@ def forwarded(cluster):
     agents = kubectl("-n", "viaduct", "get", "pods", "--selector=app.kubernetes.io/name=viaduct", "--output=json")
     counts = {}
     for pod in json.loads(agents)["items"]:
-        status = kubectl("-n", "viaduct", "exec", pod["metadata"]["name"], "--", "viaduct", "status", "--json")
+        status = kubectl("-n", "viaduct", "exec", pod["metadata"]["name"], "--", "viaduct", "status", "-o", "json")
         counts[pod["spec"]["nodeName"]] = sum(it["tx_packets"] for it in json.loads(status)["workers"])
     return counts
 

@@ -42,7 +42,7 @@ def routes(cluster, node):
     pod = cluster.control.kubectl(
         *("-n", "viaduct", "get", "pods", f"--field-selector=spec.nodeName={node.name}", "--output=name")
     ).strip()
-    return cluster.control.kubectl("-n", "viaduct", "exec", pod, "--", "viaduct", "routes", "--json")
+    return cluster.control.kubectl("-n", "viaduct", "exec", pod, "--", "viaduct", "routes", "-o", "json")
 
 
 def forgotten(cluster, prefix):

@@ -128,7 +128,7 @@ def check(cluster):
         "200 connections outlive a restart of containerd and kubelets": connections(cluster, names, restart_runtimes, 10),
         "containers outlive it": restarted(cluster, names),
     }
-    status = json.loads(cluster.nodes[0].run(viaduct.built() / "viaduct", "status", "--json"))
+    status = json.loads(cluster.nodes[0].run(viaduct.built() / "viaduct", "status", "-o", "json"))
     if not status.get("encryption", {}).get("survives_agent", True):
         print("NOT RUN: the checks without agents, because this kernel has no WireGuard to take over")
         kubectl("delete", "pod", *names, "--wait=false")

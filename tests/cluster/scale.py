@@ -55,7 +55,7 @@ def measure(cluster, count, pods):
     print(f"{count} Node objects made in {time.monotonic() - began:.1f} s", flush=True)
 
     def status():
-        said = node.run(viaduct.built() / "viaduct", "status", "--json")
+        said = node.run(viaduct.built() / "viaduct", "status", "-o", "json")
         return json.loads(said)
 
     def complete():

@@ -107,8 +107,8 @@ def policy_holds():
     """Whether the network policy is there before its pod is, as in a cluster."""
     place = WORLD["places"]["closed-1"]
     router = WORLD["places"][place["daemon"]]
-    said = subprocess.run(inside(router, ["interfaces", "--json"]), check=True, capture_output=True).stdout
-    return any(it["state"] == "kernel" and place["addresses"][0] in it.get("addresses", []) for it in json.loads(said)["ports"])
+    said = subprocess.run(inside(router, ["interfaces", "-o", "json"]), check=True, capture_output=True).stdout
+    return any(it["state"] == "kernel" and place["addresses"][0] in it.get("addresses", []) for it in json.loads(said)["interfaces"])
 
 
 def listens(pod):

@@ -12,7 +12,7 @@ use viaduct_api::status::{Status, Worker};
 
 use super::{TestAgent, wait_for};
 
-/// Decodes the output of a command that ran with `--json`. Panics on an error reply.
+/// Decodes the output of a command that ran with `-o json`. Panics on an error reply.
 pub fn decode<T: DeserializeOwned>(text: &str) -> T {
     let json = serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"));
     from_json(&json)

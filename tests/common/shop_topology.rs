@@ -61,7 +61,7 @@ impl Topology<3> {
 impl TestAgent {
     /// Returns the flows that `viaduct flows` lists with these filters.
     pub fn flows(&self, filters: &str) -> Vec<FlowRecord> {
-        let (succeeded, output) = self.command(&format!("flows --json {filters}"));
+        let (succeeded, output) = self.command(&format!("flows -o json {filters}"));
         assert!(succeeded, "{output}");
         decode::<Flows>(&output).flows
     }
@@ -107,7 +107,7 @@ impl TestAgent {
     /// Returns the number of clients, such as `viaduct trace`, that are watching this agent's
     /// packets.
     pub fn watcher_count(&self) -> usize {
-        let (_, output) = self.command("flows --json --pod nobody");
+        let (_, output) = self.command("flows -o json --pod nobody");
         decode::<Flows>(&output).subscribers
     }
 }

@@ -198,7 +198,7 @@ fn routes_to_an_old_node_stay_until_it_is_upgraded() {
     b.await_routes(&[1]);
     assert_eq!(reason(&a), Value::Null);
     for agent in [&a, &b] {
-        assert_eq!(agent.query("peers")["records_refused"], json!({}));
+        assert_eq!(agent.query("peers")["rejected_records"], json!({}));
     }
 
     a.stop();
@@ -208,7 +208,7 @@ fn routes_to_an_old_node_stay_until_it_is_upgraded() {
 
 /// Returns a port's RX and TX packet counts, each summed over all datapaths.
 fn total(agent: &TestAgent, port: &str) -> [u64; 2] {
-    let port = row(&agent.query("ports"), "ports", "name", port);
+    let port = row(&agent.query("ports"), "interfaces", "name", port);
     ["rx_packets", "tx_packets"].map(|it| port["total"][it].as_u64().expect(it))
 }
 

@@ -70,7 +70,7 @@ impl Cluster {
     fn await_count(&self, transport: Transport, port: u16, count: u64) {
         let expected = count..=count + if transport == Tcp { 10 + count / 10 } else { 0 };
         wait_for(&format!("{count} packets each way at port {port}"), || {
-            let flows = decode::<Flows>(&self.topology.agents[0].command("flows --json").1).flows;
+            let flows = decode::<Flows>(&self.topology.agents[0].command("flows -o json").1).flows;
             let mut ours = flows.iter().filter(|it| it.from.port == Some(port));
             ours.any(|it| expected.contains(&it.packets) && expected.contains(&it.reply_packets))
         });

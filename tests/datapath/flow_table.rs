@@ -255,7 +255,7 @@ fn a_full_table_costs_only_the_speed_of_the_flooding_pod() {
     assert_eq!(tracked, [false, true, true, false]);
     drop(sweeper);
     wait_for("the overflow", || {
-        decode::<Flows>(&agent.command("flows --json --pod veth-other").1).overflow_packets > 0
+        decode::<Flows>(&agent.command("flows -o json --pod veth-other").1).overflow_packets > 0
     });
     let (_, text) = agent.command("flows --pod veth-other");
     assert!(text.contains("packets were not counted"), "{text}");

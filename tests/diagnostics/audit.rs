@@ -109,7 +109,7 @@ fn policy_check_enforces_audited_policies_and_names_those_without_pods() {
     });
     let check = |flag| {
         agent
-            .command(&format!("policy check {} --json {flag}", file.display()))
+            .command(&format!("policy check {} -o json {flag}", file.display()))
             .1
     };
     for (app, selects) in [("db", true), ("bd", false)] {

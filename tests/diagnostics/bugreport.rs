@@ -52,7 +52,7 @@ fn archive_has_diagnostics_and_no_secrets() {
         "{configuration}"
     );
     assert!(tar(&["--wildcards", "*/host/proc/net/dev"]).contains("lo:"));
-    assert!(tar(&["--wildcards", "*/router/flows.json"]).contains("\"reading\""));
+    assert!(tar(&["--wildcards", "*/router/flows.json"]).contains("\"poll_number\""));
     let metrics = tar(&["--wildcards", "*/router/metrics.txt"]);
     assert!(
         metrics.lines().any(|it| it.starts_with("viaduct_ready ")),
@@ -76,7 +76,7 @@ fn archive_has_diagnostics_and_no_secrets() {
     // The report is best effort, so it is still written when the agent is down.
     let mut agent = agent;
     agent.stop();
-    let (succeeded, output) = agent.command(&format!("bugreport --json --output {file}"));
+    let (succeeded, output) = agent.command(&format!("bugreport -o json --output {file}"));
     assert!(succeeded, "{output}");
     let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
     assert_eq!(output["file"], file);

@@ -121,10 +121,10 @@ fn findings_are_available_as_json() {
             true,
         ),
     ] {
-        let output = viaduct(&bed, &a.namespace, "env", "check --json", &text);
+        let output = viaduct(&bed, &a.namespace, "env", "check -o json", &text);
         assert_eq!(output.status.code(), Some(i32::from(fails)));
         let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        assert_eq!(found["good"], !fails, "{found}");
+        assert_eq!(found["ok"], !fails, "{found}");
         let findings = found["findings"].as_array().expect("findings");
         assert_eq!(findings.len(), 1 + usize::from(fails), "{found}");
         assert_eq!(

@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
 }
 
 pub(super) fn report(arguments: &[&str]) -> MigrationReport {
-    let (code, json, errors) = run(&[arguments, &["--json"]].concat());
+    let (code, json, errors) = run(&[arguments, &["-o", "json"]].concat());
     let report: MigrationReport = serde_json::from_str(&json).expect(&errors);
     assert_eq!(code, Some(i32::from(!report.good)), "{errors}");
     report

@@ -77,9 +77,9 @@ fn status_starts_with_readiness_and_its_reason() {
     let first = text.lines().next().unwrap_or_default();
     assert!(first.starts_with("NOT READY: the underlay eth0 "), "{text}");
     assert!(first.contains("it is down"), "{text}");
-    // `--json` has the same exit code. `--alive`, for supervisors, checks only that the agent
+    // `-o json` has the same exit code. `--alive`, for supervisors, checks only that the agent
     // responds.
-    assert_eq!(run_cli(cli("status --json", &directory)).0, Some(1));
+    assert_eq!(run_cli(cli("status -o json", &directory)).0, Some(1));
     assert_eq!(run_cli(cli("status --alive", &directory)).0, Some(0));
     let problems = agent.status().problems;
     assert_eq!(problems[0].subject, "underlay", "{problems:?}");
@@ -259,7 +259,7 @@ fn closed_stdout_is_not_an_error() {
     ];
     for words in queries {
         without_reader(cli(words, &directory), 0);
-        without_reader(cli(&format!("{words} --json"), &directory), 0);
+        without_reader(cli(&format!("{words} -o json"), &directory), 0);
     }
     let plain = |words: &str| {
         let mut command = Command::new(VIADUCT);

@@ -9,7 +9,7 @@ use crate::common::{
 };
 
 fn doctor(agent: &TestAgent) -> (bool, Diagnosis) {
-    let (healthy, output) = agent.command("doctor --json");
+    let (healthy, output) = agent.command("doctor -o json");
     (healthy, decode(&output))
 }
 
@@ -154,7 +154,9 @@ fn doctor_works_without_running_agent() {
     let host = &pair.nodes[0].namespace;
     let examine = || {
         let mut command = host.command(env!("CARGO_BIN_EXE_viaduct"));
-        command.args(["doctor", "--json", "--config"]).arg(a.file());
+        command
+            .args(["doctor", "-o", "json", "--config"])
+            .arg(a.file());
         let output = command.output().expect("viaduct runs");
         let report: Diagnosis = decode(&String::from_utf8_lossy(&output.stdout));
         (output.status.success(), report)

@@ -111,9 +111,9 @@ fn deny_all_ingress(app: &str) -> String {
     )
 }
 
-/// Runs `explain --json` with these arguments, and returns its report.
+/// Runs `explain -o json` with these arguments, and returns its report.
 pub(crate) fn explain(agent: &TestAgent, args: &str) -> Explanation {
-    let (done, output) = agent.command(&format!("explain --json {args}"));
+    let (done, output) = agent.command(&format!("explain -o json {args}"));
     assert!(done, "{args}: {output}");
     serde_json::from_str(&output).expect("JSON")
 }
@@ -307,7 +307,7 @@ fn explain_predicts_actual_forwarding() {
 
     // Pass the frame as a user would paste it from tcpdump.
     let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct"));
-    command.args(["explain", "--json", "--port", "shop/web", "--frame"]);
+    command.args(["explain", "-o", "json", "--port", "shop/web", "--frame"]);
     command.arg(dump(&frame)).args(["--node", &router.name]);
     let pasted = run_ok(command.arg("--directory").arg(&router.directory));
     let pasted: Explanation = serde_json::from_str(&pasted).expect("JSON");

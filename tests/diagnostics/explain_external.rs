@@ -33,7 +33,7 @@ fn await_agreement(
     verdict: PacketVerdict,
     denied_remotely: bool,
 ) -> Explanation {
-    let args = format!("explain --json --from {CLIENT} --to {address} --dport {port}");
+    let args = format!("explain -o json --from {CLIENT} --to {address} --dport {port}");
     let mut report = Explanation::default();
     wait_for(&format!("{verdict:?} for {args}"), || {
         // The command fails until the agent knows the frontend.

@@ -123,9 +123,13 @@ impl KubectlRig {
         (output.status.code(), String::from_utf8(text).expect("text"))
     }
 
-    /// Runs the plugin with `--json` and returns its exit code and parsed output.
+    /// Runs the plugin with `-o json` and returns its exit code and parsed output.
     fn call_json(&self, args: &str) -> (Option<i32>, Value) {
-        let output = self.command(args).arg("--json").output().expect("it runs");
+        let output = self
+            .command(args)
+            .args(["-o", "json"])
+            .output()
+            .expect("it runs");
         let error = String::from_utf8_lossy(&output.stderr);
         let reply = serde_json::from_slice(&output.stdout);
         (
@@ -137,7 +141,7 @@ impl KubectlRig {
 
 /// Returns the name and failure reason of each node that did not respond.
 fn reasons(reply: &Value) -> Vec<(&str, &str)> {
-    let all = reply["unanswered"].as_array().expect("a list").iter();
+    let all = reply["unresponsive"].as_array().expect("a list").iter();
     all.map(|it| {
         let text = |name: &str| it[name].as_str().expect("a text");
         (text("node"), text("reason"))
@@ -411,7 +415,7 @@ fn connectivity_finds_faults_and_removes_test_pods() {
             "packets of 1450 bytes are lost; those of 1350 arrive"
         );
     }
-    let means = short["means"].as_str().expect("a text");
+    let means = short["likely_cause"].as_str().expect("a text");
     assert!(means.contains("bytes too small"), "{means}");
     assert_cleaned_up(&cluster);
 

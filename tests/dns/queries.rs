@@ -166,7 +166,7 @@ fn external_clients_are_refused() {
     outside.run("ip route add default via 192.0.2.1");
     outside.run("ip -6 route add default via fd00:99::1");
     let name = "web.shop.svc.cluster.local";
-    let refused = || query_count(&cluster.agent, "stranger");
+    let refused = || query_count(&cluster.agent, "external-client");
     wait_for("a response at any address of the host", || {
         let host = &cluster.node.namespace;
         response_code(host, "-b 198.51.100.7", KUBE_DNS[0], name) == "NOERROR"

@@ -167,7 +167,7 @@ impl Topology {
         malformed.args(["-c", "echo malformed >/dev/udp/192.0.2.1/7950"]);
         wait_for("a rejected gossip datagram", || {
             malformed.status().expect("bash runs");
-            self.agents[0].query("peers")["refused"] != json!({})
+            self.agents[0].query("peers")["rejected_datagrams"] != json!({})
         });
     }
 

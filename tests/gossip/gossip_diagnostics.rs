@@ -82,7 +82,7 @@ fn another_vni_or_vxlan_port_makes_both_nodes_unhealthy() {
         current = keys;
         for agent in [&first, &second] {
             wait_for(keys, || {
-                let (is_healthy, text) = agent.command("doctor --json");
+                let (is_healthy, text) = agent.command("doctor -o json");
                 cause.map_or(is_healthy, |it| !is_healthy && text.contains(it))
             });
         }

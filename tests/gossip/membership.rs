@@ -187,7 +187,7 @@ fn replay(from: &Namespace, capture: &str, to: &str) {
 
 /// Returns the IDs of a node's cluster keys, the active one first.
 fn keys(agent: &TestAgent) -> Vec<String> {
-    let (ok, output) = agent.command("key list --json");
+    let (ok, output) = agent.command("key list -o json");
     assert!(ok, "{output}");
     let Keys { keys } = decode(&output);
     assert!(keys[0].used);

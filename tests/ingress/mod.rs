@@ -85,14 +85,14 @@ pub(crate) fn server(site: &IngressSite, host: &str, path: &str) -> Value {
 
 pub(crate) fn routes(site: &IngressSite) -> IngressRoutes {
     let mut command = site.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
-    command.args(["ingress", "routes", "--json", "--directory"]);
+    command.args(["ingress", "routes", "-o", "json", "--directory"]);
     decode(&run_ok(command.arg(site.directory().join("run"))))
 }
 
 /// Returns the first outcome that `viaduct explain --url` predicts.
 pub(crate) fn explain_url(site: &IngressSite, url: &str) -> RequestOutcome {
     let mut command = site.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
-    command.args(["explain", "--json", "--url", url, "--directory"]);
+    command.args(["explain", "-o", "json", "--url", url, "--directory"]);
     let output = run_ok(command.arg(site.directory().join("run")));
     decode::<UrlExplanation>(&output).outcomes.remove(0)
 }

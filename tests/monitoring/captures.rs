@@ -35,7 +35,7 @@ fn trace_shows_each_packet_with_its_verdict() {
         let [web, db, far] = &shop.pods;
         let [agent, _] = &shop.agents;
         let mut trace =
-            agent.start_watch("trace --json --count 2 --pod shop/veth-web --peer shop/veth-far");
+            agent.start_watch("trace -o json --count 2 --pod shop/veth-web --peer shop/veth-far");
         let mut drops = agent.start_watch("trace --drops-only --count 1");
         // The second ping matches neither trace's filter.
         for to in [far, db] {
@@ -86,7 +86,7 @@ fn stalled_trace_reports_lost_packets() {
     // The sink receives the datagrams, so nothing is sent back.
     let _sink = Receivers::new([&far.namespace]);
     let filters = "--pod shop/veth-web --peer shop/veth-far";
-    let mut trace = agent.start_watch(&format!("trace --json {filters}"));
+    let mut trace = agent.start_watch(&format!("trace -o json {filters}"));
     let process = trace.id().to_string();
     trace.signal("-STOP");
     let flood = web.flood(&far.v4());
@@ -94,7 +94,7 @@ fn stalled_trace_reports_lost_packets() {
     drop(flood);
     // `idle_s` also grows while the agent is late in reading the flow counters.
     let poll_number = || {
-        let (_, output) = agent.command(&format!("flows --json {filters}"));
+        let (_, output) = agent.command(&format!("flows -o json {filters}"));
         decode::<Flows>(&output).poll_number
     };
     let stale = poll_number();

@@ -166,7 +166,7 @@ fn denying_policies_are_named_and_changes_checked_against_traffic() {
     let file = shop.bed.directory.path().join("new.yaml");
     let new = [policy("one", "db", "web"), policy("two", "far", "nobody")].join("---\n");
     fs::write(&file, new).expect("a file");
-    let check = format!("policy check {} --against-traffic --json", file.display());
+    let check = format!("policy check {} --against-traffic -o json", file.display());
     let (ok, output) = agent.command(&check);
     assert!(ok, "{output}");
     let reply: TrafficCheck = decode(&output);
@@ -281,7 +281,7 @@ fn follow_prints_only_updated_flows() {
         .spawn_command(script, &format!("{args} -o json"))
         .line();
     assert!(standard.contains(r#""verdict":"forwarded""#), "{standard}");
-    let mut follower = agent.spawn_command(script, &format!("{args} --json"));
+    let mut follower = agent.spawn_command(script, &format!("{args} -o json"));
     let mut lines = Vec::new();
     for port in [20_001, 20_002] {
         let target = format!("TCP4:{}:8080,sourceport={port}", far.v4());
@@ -346,7 +346,7 @@ fn flows_name_services_and_killed_tracers_are_removed() {
             .any(|it| it.verdict == FlowVerdict::Forwarded && it.reply_packets > 2)
     });
     assert!(agent.flows("--service other").is_empty());
-    let mut tracers = [(); 2].map(|()| agent.start_watch("trace --json --pod shop/veth-web"));
+    let mut tracers = [(); 2].map(|()| agent.start_watch("trace -o json --pod shop/veth-web"));
     assert_eq!(agent.watcher_count(), 2);
     tracers[0].signal("-KILL");
     web.namespace.ping(&far.v4(), 1, 56);

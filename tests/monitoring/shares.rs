@@ -135,7 +135,7 @@ fn top_and_status_show_the_kernel(cluster: &Cluster) {
     let _ping = (limited.namespace).spawn(&format!("ping -q -i 0.05 -w 180 {}", far.v4()));
     wait_for("the kernel's rates in top", || {
         let rates: Value =
-            serde_json::from_str(&agent.command("top --count 1 --json").1).expect("JSON");
+            serde_json::from_str(&agent.command("top --count 1 -o json").1).expect("JSON");
         let mut pods = rates["pods"].as_array().expect("pods").iter();
         let pod = pods.find(|it| it["name"] == "shop/veth-limited");
         let ends = [pod.expect("the pod"), &rates["underlay"]].into_iter();

@@ -229,7 +229,7 @@ fn without_a_terminal_output_is_plain_lines() {
         text.contains("peer 192.0.2.2: ") && !text.contains('\x1b'),
         "{text}"
     );
-    let object: Value = serde_json::from_str(&run_top("--count 1 --json")).expect("JSON");
+    let object: Value = serde_json::from_str(&run_top("--count 1 -o json")).expect("JSON");
     assert_eq!(object["pods"].as_array().map(Vec::len), Some(3), "{object}");
     // The command exits when its output pipe closes.
     assert_eq!(run_top("| head -n 1").lines().count(), 1);

@@ -36,11 +36,11 @@ def pods_start(cluster):
 
 def connectivity(cluster):
     """Pods reach each other and Services on and between nodes, and a NetworkPolicy is enforced."""
-    code, output = everywhere.call(cluster, "connectivity", "--json")
+    code, output = everywhere.call(cluster, "connectivity", "-o", "json")
     if code != 0:
         raise Failure(f"kubectl viaduct connectivity exited with {code}:\n{output}")
     report, _ = json.JSONDecoder().raw_decode(output)
-    if skipped := CONNECTIVITY - {it["check"] for it in report["checks"] if it["asked"]}:
+    if skipped := CONNECTIVITY - {it["check"] for it in report["checks"] if it["attempted"]}:
         raise Failure(f"kubectl viaduct connectivity skipped {sorted(skipped)}:\n{output}")
 
 

@@ -267,7 +267,7 @@ fn install_cni_requires_a_ready_agent() {
     );
     node.namespace.run("ip link set eth0 up");
     wait_for("the underlay", || agent.status().ready);
-    let (succeeded, output) = agent.command(&format!("{install} --json"));
+    let (succeeded, output) = agent.command(&format!("{install} -o json"));
     assert!(succeeded, "{output}");
     let output: Value = serde_json::from_str(&output).expect("JSON");
     let conflist = networks.join("05-viaduct.conflist");

@@ -63,7 +63,7 @@ fn labels_come_from_the_service_account_and_the_key() {
     wait_for("the verdicts", || {
         (81..=87).filter(connects).eq([81, 83, 85, 86])
     });
-    let (_, status) = cluster.agents[0].command("status --json");
+    let (_, status) = cluster.agents[0].command("status -o json");
     for report in ["other cluster names than `east`", "unlike current Cilium"] {
         assert!(status.contains(report), "{status}");
     }

@@ -110,7 +110,7 @@ fn policies_are_audited_enforced_explained_and_turned_off() {
             "Denied at ingress of node",
         ),
         ("policy why 192.0.2.50 192.0.2.1 22", "failsafe entry `ssh`"),
-        ("status --json", "the failsafe list overrides it"),
+        ("status -o json", "the failsafe list overrides it"),
     ] {
         let (_, output) = cluster.agents[0].command(command);
         assert!(output.contains(expected), "{output}");
@@ -124,7 +124,7 @@ fn policies_are_audited_enforced_explained_and_turned_off() {
     cluster.agents[0].edit_config("host_policies = true", "");
     cluster.agents[0].start();
     await_ports(&cluster.outside, NODE, &PORTS);
-    let (_, status) = cluster.agents[0].command("status --json");
+    let (_, status) = cluster.agents[0].command("status -o json");
     assert!(status.contains("policies.host"), "{status}");
 }
 

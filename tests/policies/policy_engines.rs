@@ -370,7 +370,7 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
     }
     for from in &remote {
         let to = target(from);
-        let (_, text) = agent.command(&format!("explain --from {from} --to {to} --json"));
+        let (_, text) = agent.command(&format!("explain --from {from} --to {to} -o json"));
         let explanation: Explanation = decode(&text);
         assert_eq!(
             explanation.verdict == PacketVerdict::Refused,

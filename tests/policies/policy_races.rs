@@ -273,7 +273,7 @@ fn assert_policy_changes_lose_nothing(mode: TestAttachMode, annotations: [&str; 
                 assert_eq!(egress_programs().iter().sum::<usize>(), 1);
                 shop.bed.remove_manifest("policy.yaml");
                 wait_for("the pod", || {
-                    agent.query("ports")["ports"][2]["state"] == "up"
+                    agent.query("ports")["interfaces"][2]["state"] == "up"
                 });
                 assert_eq!(egress_programs(), [1, 0]);
             }

@@ -138,7 +138,7 @@ fn backends_are_listed_with_their_pods() {
     bed.manifest("pods.yaml", &pods.concat());
     let shows = |name: &str, all: &[(String, BackendPod)]| {
         wait_for(name, || {
-            let (done, text) = cluster.agents[0].command(&format!("services {name} --json"));
+            let (done, text) = cluster.agents[0].command(&format!("services {name} -o json"));
             assert!(done, "{text}");
             let services: Services = decode(&text);
             let pods = services.frontends.first().and_then(|it| it.pods.as_ref());

@@ -82,7 +82,7 @@ class Node:
         return (RUN / f"agent-{self.name}.log").read_bytes().count(b"wrote the nftables table")
 
     def query(self, subcommand):
-        arguments = [subcommand, "--json", "--directory", self.disk / "run", "--node", self.name]
+        arguments = [subcommand, "-o", "json", "--directory", self.disk / "run", "--node", self.name]
         return json.loads(run(self.binaries / "viaduct", *arguments))
 
     def await_ready(self):

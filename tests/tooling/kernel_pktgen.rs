@@ -137,7 +137,7 @@ fn one_flow_as_fast_as_possible() {
     let rate = report["sent_per_s"].as_f64().expect("a rate");
     assert!((6_480_881.0 - rate).abs() < 1.0, "{rate}");
     for unknown in [
-        "wanted_per_s",
+        "target_per_s",
         "received",
         "lost",
         "reordered",
@@ -192,7 +192,7 @@ fn many_flows_from_two_cpus() {
         report["sent_bytes"],
         6_400_000 + 64 * 70 + 594 * 40 + 1514 * 10
     );
-    assert_eq!(report["wanted_per_s"], 50_000);
+    assert_eq!(report["target_per_s"], 50_000);
     // The fake sends nothing, so only the veth's own few packets can arrive.
     let (received, lost) = (report["received"].as_u64(), report["lost"].as_u64());
     let (received, lost) = (received.expect("counted"), lost.expect("counted"));

@@ -56,7 +56,7 @@ fn engines() -> impl Iterator<Item = &'static str> {
 }
 
 fn report(args: &str) -> Value {
-    let (ok, text) = pktgen(&format!("{args} --json"));
+    let (ok, text) = pktgen(&format!("{args} -o json"));
     assert!(ok, "{args}: {text}");
     serde_json::from_str(&text).expect("JSON")
 }

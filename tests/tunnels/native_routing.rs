@@ -121,7 +121,7 @@ fn ping(from: &Pod, to: &str) {
 }
 
 fn explain(agent: &TestAgent, arguments: &str) -> Explanation {
-    decode(&agent.command(&format!("explain {arguments} --json")).1)
+    decode(&agent.command(&format!("explain {arguments} -o json")).1)
 }
 
 /// Checks each kind of receiver: the fast path, a worker and the host's kernel.

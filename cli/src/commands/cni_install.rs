@@ -51,7 +51,7 @@ pub(super) struct InstallArgs {
     agent: AgentClient,
 }
 
-/// The output of `viaduct install-cni --json`.
+/// The output of `viaduct install-cni -o json`.
 #[derive(Serialize, Deserialize)]
 struct InstallReport {
     /// The path of the CNI network configuration.

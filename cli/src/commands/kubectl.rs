@@ -270,7 +270,7 @@ impl ClusterAccessArgs {
     }
 }
 
-/// Prints a report that was merged from the replies of all nodes. With or without `--json`, the
+/// Prints a report that was merged from the replies of all nodes. With or without `-o json`, the
 /// exit code is 0 only if all nodes replied and are healthy.
 fn print_report<M: Serialize + DeserializeOwned>(
     report: &ClusterReport<M>,

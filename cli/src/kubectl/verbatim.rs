@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 /// A node's JSON reply, or a part of one, stored both as the decoded value `T` and in its original
-/// form. It serializes exactly as it was received, so `--json` also shows fields and values from a
+/// form. It serializes exactly as it was received, so `-o json` also shows fields and values from a
 /// newer agent that `T` does not know.
 #[derive(Clone, Debug)]
 pub(crate) struct Verbatim<T> {

@@ -111,7 +111,7 @@ class Node:
 
     def query(self, words: str) -> Any:
         try:
-            return json.loads(self.command(f"{words} --json"))
+            return json.loads(self.command(f"{words} -o json"))
         except subprocess.CalledProcessError as error:
             # `policy why` exits with 1 for a denied connection.
             return json.loads(error.output)

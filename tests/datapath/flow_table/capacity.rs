@@ -76,7 +76,7 @@ fn finished_flows_yield_to_new_ones() {
         wait_for("room", || (1..=2).all(|node| cluster.entries(node) < 320));
     }
     for agent in &cluster.0.agents {
-        let flows: Flows = decode(&agent.command("flows --json --pod veth-other").1);
+        let flows: Flows = decode(&agent.command("flows -o json --pod veth-other").1);
         assert_eq!(flows.overflow_packets, 0);
     }
     assert!(!cluster.is_in_table(20_000) && cluster.is_in_table(21_499));

@@ -88,7 +88,7 @@ impl ViaductProcess {
             let ports = self
                 .query("interfaces")
                 .ok()
-                .map(|ports| count_up(&ports["ports"]));
+                .map(|ports| count_up(&ports["interfaces"]));
             let wanted = (node.routes(), node.pods.len() + 1);
             if known == Some(wanted.0)
                 && ports == Some(wanted.1)
@@ -103,7 +103,14 @@ impl ViaductProcess {
     fn query(&self, subcommand: &str) -> anyhow::Result<Value> {
         let mut command = Command::new(&self.program);
         let command = command
-            .args([subcommand, "--json", "--node", &self.node, "--directory"])
+            .args([
+                subcommand,
+                "-o",
+                "json",
+                "--node",
+                &self.node,
+                "--directory",
+            ])
             .arg(&self.directory);
         Ok(serde_json::from_str(&run(command)?)?)
     }
@@ -113,7 +120,7 @@ impl ViaductProcess {
     fn sent(&self, cases: &[TunnelDirection]) -> anyhow::Result<(u64, u64)> {
         let ports = self.query("interfaces")?;
         let (mut workers, mut fast_path) = (0, 0);
-        for port in ports["ports"].as_array().context("no ports")? {
+        for port in ports["interfaces"].as_array().context("no ports")? {
             let case = if port["name"] == "underlay" {
                 TunnelDirection::Encap
             } else {
@@ -121,7 +128,7 @@ impl ViaductProcess {
             };
             if cases.contains(&case) {
                 workers += port["tx_packets"].as_u64().unwrap_or(0);
-                fast_path += port["hooks"]["tx_packets"].as_u64().unwrap_or(0);
+                fast_path += port["fast_path"]["tx_packets"].as_u64().unwrap_or(0);
             }
         }
         Ok((workers, fast_path))
@@ -157,7 +164,7 @@ impl BenchSystem for ViaductProcess {
 
     fn take_bypassed_packets(&mut self) -> anyhow::Result<u64> {
         let status = self.query("status")?;
-        let count = |name: &str| status["xdp"][name].as_u64().unwrap_or(0);
+        let count = |name: &str| status["ebpf"][name].as_u64().unwrap_or(0);
         let mut passed = count("passed") + count("stale");
         if self.requires_workers {
             let (_, fast_path) = self.sent(&TunnelDirection::ALL)?;
