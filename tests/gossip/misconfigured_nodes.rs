@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use serde_json::json;
@@ -14,7 +14,7 @@ use viaduct_gossip::{
 
 use crate::common::{
     AgentSetup, CLUSTER, Container, LONG_HEARTBEAT, Node, Runtime, TestAgent, TestCa, Testbed,
-    VtepAnnotation, vtep_mac, wait_for,
+    VtepAnnotation, run_ok, vtep_mac, wait_for,
 };
 
 /// Starts an agent that reads the manifests, and whose readiness does not depend on the CPU load.
@@ -75,6 +75,11 @@ pub(super) fn await_problem(agent: &TestAgent, text: &str, is_ready: bool) {
     });
 }
 
+fn restart(agent: &mut TestAgent) {
+    agent.stop();
+    agent.start();
+}
+
 /// Waits until a node that starts next is younger. The age of a node counts whole seconds.
 pub(super) fn let_a_second_pass() {
     sleep(Duration::from_millis(1100));
@@ -107,21 +112,54 @@ fn only_the_node_with_the_wrong_ca_is_not_ready() {
 }
 
 #[test]
-fn only_the_node_with_the_wrong_cluster_key_is_not_ready() {
+fn the_younger_node_stays_ready_if_the_older_one_gets_the_wrong_ca() {
     let mut bed = Testbed::new();
     let nodes = [1, 2].map(|n| bed.node(n, 1));
-    let objects = [1, 2].map(|n| {
-        let created = format!("metadata:\n  creationTimestamp: '202{n}-01-01T00:00:00Z'\n");
-        (bed.dual_stack_node(n, VtepAnnotation::Viaduct)).replace("metadata:\n", &created)
+    write_nodes(&bed, &[1, 2]);
+    let [right, _] = ["right", "wrong"].map(|it| TestCa::new(&bed, it));
+    let mut older = start(&bed, &nodes[0], 1, &right.self_signing_table(&bed));
+    let_a_second_pass();
+    let younger = start(&bed, &nodes[1], 2, &right.self_signing_table(&bed));
+    wait_for("the nodes to trust each other", || {
+        younger.peer_state(&older.name) == "answers"
     });
-    bed.manifest("nodes.yaml", &objects.join("---\n"));
-    let first = start(&bed, &nodes[0], 1, &bed.gossip(2, CLUSTER));
-    let second = start(&bed, &nodes[1], 2, &bed.gossip(1, (CLUSTER.0, "2e")));
-    await_problem(&second, "uses another cluster key", false);
-    wait_for("the first node to drop a datagram", || {
-        !first.peers().rejected_datagrams.is_empty()
-    });
-    wait_for("the first node to be ready", || first.status().ready);
+    older.edit_config("/right\"", "/wrong\"");
+    for _ in 0..2 {
+        restart(&mut older);
+        await_problem(&older, "this node's record is rejected by", false);
+        await_problem(&younger, "rejects this node's record", true);
+    }
+}
+
+/// The nodes have only seeds. The first node's seed is itself, or the second node.
+#[test]
+fn only_the_node_with_the_wrong_cluster_key_is_not_ready() {
+    for (first, second, seed) in [(1, 2, 1), (2, 1, 1)] {
+        let mut bed = Testbed::new();
+        let nodes = [first, second].map(|n| bed.node(n, 1));
+        let start = |node, gossip: String| {
+            let setup = AgentSetup {
+                workers: LONG_HEARTBEAT,
+                more: &gossip,
+                ..AgentSetup::default()
+            };
+            bed.agent_with(node, &[], &[], &setup)
+        };
+        let mut healthy = start(&nodes[0], bed.gossip(seed, CLUSTER));
+        let_a_second_pass();
+        let mut wrong = start(&nodes[1], bed.gossip(first, (CLUSTER.0, "2e")));
+        for restarts in [false, true] {
+            if restarts {
+                restart(&mut wrong);
+                restart(&mut healthy);
+            }
+            await_problem(&wrong, "uses another cluster key", false);
+            wait_for("the first node to drop a datagram", || {
+                !healthy.peers().rejected_datagrams.is_empty()
+            });
+            wait_for("the first node to be ready", || healthy.status().ready);
+        }
+    }
 }
 
 /// The peer's record of the first run is far ahead of the second run's clock.
@@ -226,10 +264,8 @@ fn a_host_that_has_lost_its_prefix_assigns_no_addresses() {
     let container = Container::new(&bed.namespace("late"));
     for restarts in [false, true] {
         if restarts {
-            for agent in [&mut holder, &mut loser] {
-                agent.stop();
-                agent.start();
-            }
+            restart(&mut holder);
+            restart(&mut loser);
         }
         await_problem(&loser, LOST, false);
         let runtime = Runtime::new(&loser);
@@ -245,26 +281,71 @@ fn a_host_that_has_lost_its_prefix_assigns_no_addresses() {
     Runtime::new(&loser).add(&container);
 }
 
-/// The second machine has a copy of the first one's key, or a key of its own.
+/// The first host's seed is down at first. The new host's ADD arrives before any gossip.
+#[test]
+fn a_new_host_assigns_no_address_until_it_has_heard_its_peers() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let [early, late] = ["early", "late"].map(|it| Container::new(&bed.namespace(it)));
+    let holder = bed.gossiping_agent(&nodes[1], &[], 1);
+    Runtime::new(&holder).add(&early);
+    let host = &nodes[0].namespace;
+    run_ok(host.command("nft").arg(
+        "add table inet cut; add chain inet cut in { type filter hook input priority 0; }; \
+         add rule inet cut in udp dport 7950 drop",
+    ));
+    let mut newcomer = bed.gossiping_agent(&nodes[0], &[], 2);
+    newcomer.edit_config("10.244.1.0/24", "10.244.2.0/24");
+    restart(&mut newcomer);
+    let (_, why) = thread::scope(|scope| {
+        scope.spawn(|| {
+            let_a_second_pass();
+            host.run("nft delete table inet cut");
+        });
+        Runtime::new(&newcomer).call("ADD", &late).failed()
+    });
+    assert!(why.contains("first, so other nodes route it to"), "{why}");
+}
+
+/// The second machine has a copy of the first one's key, or a key of its own, which it may certify
+/// itself.
 #[test]
 fn the_first_machine_keeps_its_name() {
-    for (state, problem) in [
-        ("state", "has the same name as this one"),
-        ("other-state", "a different key for the name"),
+    const OTHER_KEY: &str = "a different key for the name";
+    for (state, has_ca, problem, [first, later]) in [
+        ("state", false, "has the same name as this one", [2, 3]),
+        ("other-state", false, OTHER_KEY, [3, 2]),
+        ("other-state", true, OTHER_KEY, [2, 3]),
     ] {
         let mut bed = Testbed::new();
-        let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
-        let [observer, owner] = [0, 1].map(|n| bed.gossiping_agent(&nodes[n], &[], 1));
-        observer.await_routes(&[2]);
+        let nodes = [1, first, later].map(|n| bed.node(n, 1));
+        let gossip = if has_ca {
+            TestCa::new(&bed, "ca").self_signing_table(&bed) + "peers = ['192.0.2.1']\n"
+        } else {
+            bed.gossip(1, CLUSTER)
+        };
+        let setup = AgentSetup {
+            more: &gossip,
+            ..AgentSetup::default()
+        };
+        let [observer, mut owner] = [0, 1].map(|n| bed.agent_with(&nodes[n], &[], &[], &setup));
+        observer.await_routes(&[first]);
         let_a_second_pass();
         let twin = start_twin(&bed, &nodes[2], &owner, state);
-        await_problem(&twin, problem, false);
-        wait_for("the name to stay with the first machine", || {
-            let routes = observer.routes().routes;
-            routes.len() == 2
-                && routes.iter().all(|it| it.vtep == "192.0.2.2")
-                && owner.status().ready
-        });
+        let vtep = format!("192.0.2.{first}");
+        for restarts in [false, true] {
+            if restarts {
+                restart(&mut owner);
+            }
+            await_problem(&twin, problem, false);
+            wait_for("the name to stay with the first machine", || {
+                let routes = observer.routes().routes;
+                routes.len() == 2
+                    && routes.iter().all(|it| it.vtep == vtep)
+                    && observer.peer_state(&owner.name) == "answers"
+                    && owner.status().ready
+            });
+        }
     }
 }
 
@@ -273,16 +354,20 @@ fn the_later_node_with_a_vtep_mac_is_not_ready() {
     for (early, late) in [(1, 2), (2, 1)] {
         let mut bed = Testbed::new();
         let nodes = [early, late].map(|n| bed.node(n, 1));
-        let holder = bed.gossiping_agent(&nodes[0], &[], late);
+        let mut holder = bed.gossiping_agent(&nodes[0], &[], late);
         let_a_second_pass();
         let mut loser = bed.gossiping_agent(&nodes[1], &[], early);
-        loser.stop();
         loser.edit_config(&vtep_mac(late), &vtep_mac(early));
-        loser.start();
-        await_problem(&loser, "had it first", false);
-        wait_for("the holder to report the conflict", || {
-            holder.problems_text().contains("it is this node's own")
-        });
-        assert!(!holder.problems_text().contains("had it first"));
+        for holder_restarts in [false, true] {
+            restart(&mut loser);
+            if holder_restarts {
+                restart(&mut holder);
+            }
+            await_problem(&loser, "had it first", false);
+            wait_for("the holder to report the conflict", || {
+                holder.problems_text().contains("it is this node's own")
+            });
+            assert!(!holder.problems_text().contains("had it first"));
+        }
     }
 }

@@ -42,7 +42,8 @@ const MAX_SESSIONS: usize = 65_536;
 
 /// A public identifier for a cluster key, derived by HKDF from the key and the cluster name.
 pub type KeyId = [u8; 4];
-type SessionId = [u8; 16];
+/// The random ID that a sender picks at startup.
+pub(super) type SessionId = [u8; 16];
 
 /// A secret that all nodes of a cluster share, with its ID.
 #[derive(Clone, Debug)]
@@ -197,6 +198,19 @@ impl DatagramCipher {
     /// Returns the current key ring.
     pub fn ring(&self) -> &KeyRing {
         &self.ring
+    }
+
+    /// Returns this node's session ID.
+    pub(super) const fn session(&self) -> SessionId {
+        self.session
+    }
+
+    /// Returns the sender's session ID if `datagram` is encrypted with a key that this node lacks.
+    pub(super) fn foreign_session(&self, datagram: &[u8]) -> Option<SessionId> {
+        let header = datagram.first_chunk::<HEADER_LEN>()?;
+        let (id, session, _) = parse_header(header);
+        let is_gossip = header[0] == VERSION && datagram.len() >= OVERHEAD;
+        (is_gossip && self.ring.get(id).is_none()).then_some(session)
     }
 
     /// Encrypts a message of at most [`MAX_MESSAGE`] bytes into a datagram.

@@ -7,6 +7,7 @@
 //! its own as the younger one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -27,14 +28,22 @@ const MAX_BACKDATING_SECS: u64 = 24 * 3600;
 /// Identifies a claim (a prefix that a node advertises as its own) by VNI and prefix.
 pub(super) type ClaimKey = (u32, IpNet);
 
+/// Returns whether two claims have an address in common.
+pub(super) fn overlap((vni, prefix): ClaimKey, (other_vni, other): ClaimKey) -> bool {
+    vni == other_vni && (prefix.contains(&other) || other.contains(&prefix))
+}
+
 /// This node's observations about one prefix claim that another node has made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeenClaim {
     /// The Unix time at which this node first saw the prefix claim. `None` if the claim arrived
-    /// just after this node had joined the cluster without cached records.
+    /// just after this node had joined the cluster without cached records. A dispute
+    /// [postpones](ClaimHistory::postpone) it.
     pub(super) first_seen: Option<u64>,
     /// The timestamp that the prefix claim stated when this node first saw the claim.
     pub(super) since: u64,
+    /// The timestamp in the claim's last record, or `u64::MAX` before the first check for disputes.
+    last_since: u64,
     /// The prefix claim's probation period, as `(start, end)`. During this period, conflicts are
     /// resolved as if the claim had been made no earlier than `start`. `start` is a Unix time, and
     /// `end` is a point in the gossip engine's monotonic time.
@@ -69,6 +78,8 @@ struct SeenNode {
     /// less memory than a `BTreeMap`, because most nodes have two claims and a `BTreeMap` allocates
     /// room for eleven.
     claims: Box<[(ClaimKey, SeenClaim)]>,
+    /// The end of the probation that began when the node returned after being forgotten.
+    returning_until: Option<Duration>,
 }
 
 /// The times at which this node first saw each prefix claim of each other node, by node name.
@@ -103,6 +114,7 @@ impl ClaimHistory {
         record: &NodeRecord,
         mut at: ObservationTime,
     ) -> Option<Duration> {
+        let was_forgotten = self.forgotten.contains(&record.name);
         if record.content == RecordContent::Forgotten {
             self.forgotten.insert(record.name.clone());
         } else if !at.bootstrapping {
@@ -119,7 +131,7 @@ impl ClaimHistory {
         }
         let node = self.nodes.entry(record.name.clone()).or_insert(SeenNode {
             first_seen: at.clock,
-            claims: Box::default(),
+            ..SeenNode::default()
         });
         let mut claims = BTreeMap::new();
         let mut probation_end = None;
@@ -135,6 +147,7 @@ impl ClaimHistory {
                     SeenClaim {
                         first_seen: first,
                         since: claim.since,
+                        last_since: if at.bootstrapping { 0 } else { u64::MAX },
                         probation: settles,
                     }
                 });
@@ -142,7 +155,72 @@ impl ClaimHistory {
             }
         }
         node.claims = claims.into_iter().collect();
+        if was_forgotten {
+            node.returning_until = node.returning_until.or(probation_end);
+        }
         probation_end
+    }
+
+    /// Returns whether node `name` was forgotten, and has returned less than [`PROBATION`] ago.
+    pub(super) fn is_returning(&self, name: &str, now: Duration) -> bool {
+        let until = self.nodes.get(name).and_then(|it| it.returning_until);
+        until.is_some_and(|until| now < until)
+    }
+
+    /// Records `since` as the timestamp of the claim `key` of node `name`. Returns whether the claim
+    /// is new, or its timestamp has gone back.
+    pub(super) fn note_timestamp(&mut self, name: &str, key: ClaimKey, since: u64) -> bool {
+        (self.get_mut(name, key)).is_some_and(|it| since < mem::replace(&mut it.last_since, since))
+    }
+
+    /// Returns the other nodes' claims that overlap the claim `key` of node `name`, and that this
+    /// node saw earlier.
+    pub(super) fn predecessors(&self, name: &str, key: ClaimKey) -> Vec<(&str, ClaimKey)> {
+        let first_seen = self.get(name, key).and_then(|it| it.first_seen);
+        let mut all = Vec::new();
+        for (holder, node) in &self.nodes {
+            for (held, earlier) in &node.claims {
+                if earlier.first_seen < first_seen && overlap(key, *held) && holder != name {
+                    all.push((holder.as_str(), *held));
+                }
+            }
+        }
+        all
+    }
+
+    /// Puts the claim `key` of node `name`, whose timestamp is `since`, on `probation`.
+    pub(super) fn suspend(
+        &mut self,
+        name: &str,
+        key: ClaimKey,
+        since: u64,
+        probation: (u64, Duration),
+    ) {
+        if let Some(seen) = self.get_mut(name, key) {
+            seen.probation = Some(probation);
+            seen.since = seen.since.min(since);
+        }
+    }
+
+    pub(super) fn end_probation(&mut self, name: &str, key: ClaimKey) {
+        if let Some(seen) = self.get_mut(name, key) {
+            seen.probation = None;
+        }
+    }
+
+    /// Makes the claim `key` of node `name` count from `floor` at the earliest. It does so through
+    /// the limit on backdating, which survives a restart.
+    pub(super) fn postpone(&mut self, name: &str, key: ClaimKey, floor: u64) {
+        if let Some(seen) = self.get_mut(name, key) {
+            let first_seen = floor.saturating_add(MAX_BACKDATING_SECS);
+            seen.first_seen = seen.first_seen.max(Some(first_seen));
+        }
+    }
+
+    fn get_mut(&mut self, name: &str, key: ClaimKey) -> Option<&mut SeenClaim> {
+        let claims = &mut self.nodes.get_mut(name)?.claims;
+        let index = claims.binary_search_by_key(&key, |(key, _)| *key).ok()?;
+        claims.get_mut(index).map(|(_, seen)| seen)
     }
 
     /// Drops the last trace of node `name`, whose tombstone has expired.
@@ -220,6 +298,7 @@ impl ClaimHistory {
                 let seen = SeenClaim {
                     first_seen: claim.first,
                     since: claim.since,
+                    last_since: 0,
                     probation: None,
                 };
                 ((claim.vni, claim.prefix), seen)
@@ -232,6 +311,7 @@ impl ClaimHistory {
                 SeenNode {
                     first_seen: first,
                     claims,
+                    returning_until: None,
                 },
             );
         }
@@ -256,10 +336,15 @@ impl SeenNode {
 }
 
 impl SeenClaim {
-    fn age(&self, since: u64, now: Duration) -> u64 {
-        let bounded = self.first_seen.map_or(since, |first| {
+    /// Returns the effective value of the timestamp `since` after the claim's probation.
+    pub(super) fn settled_age(&self, since: u64) -> u64 {
+        self.first_seen.map_or(since, |first| {
             since.max(first.saturating_sub(MAX_BACKDATING_SECS))
-        });
+        })
+    }
+
+    fn age(&self, since: u64, now: Duration) -> u64 {
+        let bounded = self.settled_age(since);
         match self.probation {
             Some((at, until)) if now < until => bounded.max(at),
             _ => bounded,

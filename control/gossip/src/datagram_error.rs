@@ -65,7 +65,7 @@ mod tests {
             DatagramError::OwnSession,
             DatagramError::Malformed,
         ];
-        let records: [StoreError; 14] = [
+        let records: [StoreError; 15] = [
             RecordError::TooLong.into(),
             RecordError::Malformed.into(),
             RecordError::BadName.into(),
@@ -76,6 +76,7 @@ mod tests {
             TrustError::NoCertificate.into(),
             TrustError::BadCertificate.into(),
             TrustError::OldCertificate.into(),
+            TrustError::ChangedCa.into(),
             TrustError::NotTheFirst.into(),
             TrustError::OtherAddress.into(),
             StoreError::Lives,

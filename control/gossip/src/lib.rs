@@ -69,4 +69,4 @@ pub use transport::{
     RejectedRecordStatus,
 };
 pub use trust::{GossipAddresses, TrustError, TrustPolicy};
-pub use wire::{AbsenceVote, GossipMessage, Member};
+pub use wire::{AbsenceVote, Dispute, GossipMessage, Member};

@@ -31,8 +31,11 @@ pub struct GossipNodeState {
     /// The time at which the node became unreachable. `None` while it is reachable.
     pub silent_since: Option<Instant>,
     /// Whether the node is stale, which means that it has been unreachable for at least
-    /// [`TAKE_OVER`]. Watchers are notified when this flag changes.
+    /// [`TAKE_OVER`], or has just returned after being forgotten. Watchers are notified when this
+    /// flag changes.
     pub overdue: bool,
+    /// Whether this is the local node, and it is still waiting for its peers' records.
+    pub is_joining: bool,
     /// The source address of the datagrams that name this node as their sender. If such datagrams
     /// come from several addresses, the address in the node's signed record of its addresses and
     /// prefixes is preferred, so that another member cannot override it by impersonating the node.

@@ -19,6 +19,9 @@ pub enum TrustPolicy {
     /// The first datagram-sized part of each node's record must contain a certificate from the CA
     /// with this public key.
     Authority(PublicKey),
+    /// Like `Authority`, but every node has the CA key. A newer certificate therefore proves
+    /// nothing, and a name stays bound to its key while that node is alive.
+    SharedAuthority(PublicKey),
 }
 
 /// The addresses at which nodes may gossip, by node name. An unlisted node may use any address.
@@ -51,6 +54,9 @@ pub enum TrustError {
     /// The node's Node object does not list the record's gossip address.
     #[error("its Node object does not list the address that it gossips from")]
     OtherAddress,
+    /// The node had a certificate from the cluster's CA, and has lost or replaced it.
+    #[error("its certificate is not signed by the cluster's CA, unlike its previous one")]
+    ChangedCa,
 }
 
 impl TrustError {
@@ -64,6 +70,7 @@ impl TrustError {
             Self::OldCertificate => "old-certificate",
             Self::NotTheFirst => "key-changed",
             Self::OtherAddress => "other-address",
+            Self::ChangedCa => "changed-ca",
         }
     }
 }
@@ -104,20 +111,26 @@ impl TrustPolicy {
                 Some(known) if known == key => Ok(()),
                 Some(_) => Err(TrustError::OtherKey),
             },
-            Self::Authority(authority) => {
+            Self::Authority(authority) | Self::SharedAuthority(authority) => {
+                let is_known =
+                    !forgets && stored.is_some_and(|(held, its)| its == key && !forgotten(held));
+                let uncertified = |why| if is_known { TrustError::ChangedCa } else { why };
                 let certificate = record.certificate.as_ref();
-                let certificate = certificate.ok_or(TrustError::NoCertificate)?;
+                let certificate = certificate.ok_or(uncertified(TrustError::NoCertificate))?;
                 let claim = &certificate.claim;
                 if claim.key != *key || (claim.name != record.name && !forgets) {
                     return Err(TrustError::NoCertificate);
                 }
                 let before = stored.and_then(|(held, _)| held.certificate.as_ref());
                 let before = before.filter(|before| before.claim.name == claim.name);
+                let before = before.filter(|_| matches!(self, Self::Authority(_)));
                 if before.is_some_and(|before| before.claim.issued > claim.issued) {
                     return Err(TrustError::OldCertificate);
                 }
                 let signed = certificate.is_signed_by(authority, cluster);
-                signed.then_some(()).ok_or(TrustError::BadCertificate)
+                signed
+                    .then_some(())
+                    .ok_or(uncertified(TrustError::BadCertificate))
             }
         }
     }

@@ -68,6 +68,15 @@ pub enum AbsenceVote {
     Forgotten,
 }
 
+/// A conflict between two nodes' prefix claims, whose timestamps contradict their order of arrival.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Dispute {
+    /// The node whose claim arrived later, but has the older timestamp.
+    pub claimant: String,
+    /// The node whose claim arrived first.
+    pub holder: String,
+}
+
 /// A gossip protocol message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GossipMessage {
@@ -131,6 +140,8 @@ pub enum GossipMessage {
     /// Summaries of the sender's pod records, in reply to [`PodDigest`](Self::PodDigest). A pod
     /// record is a signed list of some of a node's pods.
     PodRanges(Vec<SummaryRange>),
+    /// Notifies a party of a dispute that the sender saw the holder's claim first.
+    Backdated(Dispute),
 }
 
 impl GossipMessage {

@@ -129,6 +129,7 @@ impl CniHandler {
             self.wait_for_pod(pod).await?;
             self.wait_for_manifest(pod).await;
         }
+        self.wait_for_peers(request).await?;
         let state = self.orchestrator.state();
         let config = state.desired.config();
         let network = network_index(config, request.network.as_deref())?;
@@ -178,6 +179,26 @@ impl CniHandler {
         // The addresses stay reserved until the desired state has them, or the veth is gone.
         drop(reserved);
         added
+    }
+
+    /// Waits until gossip shows whether another node holds this node's prefixes. A Node object
+    /// reserves those of the default network.
+    async fn wait_for_peers(&self, request: &AddRequest) -> Result<(), CniError> {
+        const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+        let state = self.orchestrator.state();
+        let config = state.desired.config();
+        let cluster = state.cluster.as_ref();
+        let has_node = cluster.is_some_and(|it| it.cluster.nodes.contains_key(&config.node.name));
+        if has_node && network_index(config, request.network.as_deref())? == 0 {
+            return Ok(());
+        }
+        let mut states = self.orchestrator.states();
+        let joined = states.wait_for(|state| !state.merged.is_joining);
+        if timeout(JOIN_TIMEOUT, joined).await.is_ok() {
+            return Ok(());
+        }
+        let text = "this node is still waiting for the other nodes' prefixes";
+        Err(CniError::new(code::TRY_AGAIN_LATER, text))
     }
 
     /// Waits for a Pod manifest that may just have been written. Without its labels, the pod's first

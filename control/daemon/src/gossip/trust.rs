@@ -29,7 +29,7 @@ pub(crate) fn trust_policy(gossip: &GossipConfig) -> anyhow::Result<TrustPolicy>
         }
         TrustConfig::Authority { key, .. } => TrustPolicy::Authority(*key),
         TrustConfig::SharedAuthority { key_file } => {
-            TrustPolicy::Authority(public_key(&load_ca_key(key_file)?))
+            TrustPolicy::SharedAuthority(public_key(&load_ca_key(key_file)?))
         }
     })
 }

@@ -1,7 +1,6 @@
 //! Reports the nodes known through gossip, and the problems between them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use viaduct_api::peers::{
@@ -11,7 +10,6 @@ use viaduct_gossip::{
     DatagramError, GossipNodeState, GossipStatus, OutdatedNode, PeerStatus, RecordContent,
     RejectedRecordStatus, StoreError, TrustError,
 };
-use viaduct_model::Cluster;
 
 use super::routes::rejection;
 use crate::problem::{NodeProblem, Subject};
@@ -195,6 +193,7 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
             NodeProblem::serious(Subject::Gossip, why.clone(), Some(fix.to_owned()))
         })
         .collect();
+    all.extend(wrong_cluster_key(status));
     all.extend(own_record_problem(status));
     all.extend(old_version(&status.outdated));
     let silent = status.configured.iter().filter(|_| has_configured_peers);
@@ -230,28 +229,9 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
     all
 }
 
-/// Reports that this node has no peer because its cluster key differs from the cluster's. The
-/// evidence is datagrams with an unknown key from two known nodes, or from an older Node.
-pub(super) fn wrong_cluster_key(
-    status: &GossipStatus,
-    cluster: Option<&Cluster>,
-) -> Option<NodeProblem> {
-    if status.unknown_key_senders.is_empty() || status.nodes.len() > 1 {
-        return None;
-    }
-    let has_sent = |ip: &IpAddr| status.unknown_key_senders.contains(ip);
-    let seeds = status.configured.iter().flat_map(|it| &it.addresses);
-    let mut senders: BTreeSet<_> = seeds.map(SocketAddr::ip).filter(has_sent).collect();
-    let own = cluster.and_then(|it| it.nodes.get(&status.me.name));
-    let mut has_older_sender = false;
-    for node in cluster.iter().flat_map(|it| it.nodes.values()) {
-        if let Some(ip) = node.ips().all().find(has_sent) {
-            senders.insert(ip);
-            has_older_sender |= own.is_some_and(|own| node.created < own.created);
-        }
-    }
-    let first = senders.first();
-    let first = first.filter(|_| has_older_sender || senders.len() > 1)?;
+/// Reports that this node has no peer because its cluster key differs from the cluster's.
+fn wrong_cluster_key(status: &GossipStatus) -> Option<NodeProblem> {
+    let first = status.key_rejected_by?.ip();
     let text = format!("this node has no peer: {first} uses another cluster key or cluster name");
     let fix = "copy the other nodes' `key_file` and `cluster` in [gossip], and restart the agent";
     Some(NodeProblem::serious(
@@ -339,7 +319,7 @@ fn own_record_fix(why: StoreError) -> Option<String> {
         return None;
     };
     Some(match why {
-        TrustError::BadCertificate => {
+        TrustError::BadCertificate | TrustError::ChangedCa => {
             "give this node the other nodes' CA (`ca_key_file`, or `ca_public_key` and a certificate \
              from `viaduct ca sign`), and restart the agent"
                 .to_owned()

@@ -38,8 +38,6 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(failsafe_overrides(view));
     all.extend(selected_dns_server(view));
     all.extend(view.gossip.as_ref().and_then(duplicate_name));
-    let known = view.state.cluster.as_ref().map(|it| &*it.cluster);
-    all.extend((view.gossip.as_ref()).and_then(|it| super::gossip::wrong_cluster_key(it, known)));
     let named = has_configured_peers(view.config());
     let gossip_status = view.gossip.iter();
     all.extend(gossip_status.flat_map(|it| super::gossip::problems(it, named)));

@@ -31,6 +31,8 @@ pub(crate) struct MergeResult {
     pub(crate) refused: Vec<RejectedEntry>,
     /// The addresses at which the nodes that have a Node object may gossip.
     pub(crate) gossip_addresses: Arc<GossipAddresses>,
+    /// Whether gossip is still waiting for the records that may show a prefix as lost.
+    pub(crate) is_joining: bool,
     /// The problems of the local pods whose datapath annotation is ignored.
     pub(crate) pod_problems: Vec<Problem>,
     /// The refused requests for memif.
@@ -61,10 +63,12 @@ impl MergeResult {
         refused.extend(source_grants::apply(desired, own, &mut wanted));
         refused.extend_from_slice(desired.refused());
         refused.extend(cluster.into_iter().flat_map(cluster::ignored_fields));
+        let own_node = nodes.and_then(|it| it.get(&desired.config().node.name));
         Self {
             wanted,
             refused,
             gossip_addresses,
+            is_joining: own_node.is_some_and(|it| it.is_joining),
             pod_problems: Vec::new(),
             memif_problems: Vec::new(),
         }

@@ -3,7 +3,8 @@
 //!
 //! Two nodes with different CAs reject each other, so a rejection alone does not show which one is
 //! misconfigured. A node is *excluded* if more peers reject its record than hold it, unless those
-//! peers are all newcomers.
+//! peers are all newcomers. Of two nodes that have trusted each other, the one whose CA has changed
+//! is at fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -36,9 +37,19 @@ pub(super) struct Acceptance {
     holders: BTreeSet<SocketAddr>,
     /// The reason and the time of each peer's last rejection.
     rejections: BTreeMap<SocketAddr, (StoreError, Duration)>,
-    /// The [`joined_at`] of each peer whose own record this node rejects, and the time of the last
-    /// such record.
-    untrusted: BTreeMap<SocketAddr, (u64, Duration)>,
+    /// The peers whose own record this node rejects, and the time of the last such record.
+    untrusted: BTreeMap<SocketAddr, (UntrustedPeer, Duration)>,
+}
+
+#[derive(Debug)]
+struct UntrustedPeer {
+    joined_at: u64,
+    has_changed_ca: bool,
+}
+
+/// Counts the hosts among `peers`, because one host can send from any number of ports.
+fn count_hosts<'a>(peers: impl Iterator<Item = &'a SocketAddr>) -> usize {
+    peers.map(SocketAddr::ip).collect::<BTreeSet<_>>().len()
 }
 
 /// Inserts an entry into a table of at most [`MAX_ENTRIES`]. Expired entries make room.
@@ -71,8 +82,18 @@ impl Acceptance {
     }
 
     /// Notes that this node has rejected the `record` of `peer`.
-    pub(super) fn note_untrusted(&mut self, peer: SocketAddr, record: &NodeRecord, now: Duration) {
-        insert_bounded(&mut self.untrusted, peer, joined_at(record), now);
+    pub(super) fn note_untrusted(
+        &mut self,
+        peer: SocketAddr,
+        record: &NodeRecord,
+        why: StoreError,
+        now: Duration,
+    ) {
+        let untrusted = UntrustedPeer {
+            joined_at: joined_at(record),
+            has_changed_ca: why == TrustError::ChangedCa.into(),
+        };
+        insert_bounded(&mut self.untrusted, peer, untrusted, now);
     }
 
     pub(super) fn note_down(&mut self, peer: SocketAddr) {
@@ -88,17 +109,20 @@ impl Engine {
         let peers: Vec<_> = recent.map(|(peer, (why, _))| (*peer, *why)).collect();
         // The oldest node can be misconfigured too, so its age prevails over several peers only if
         // it has seen them arrive, or has a peer on its side.
-        let holders = self.acceptance.holders.len();
+        let holders = count_hosts(self.acceptance.holders.iter());
+        let rejecters = count_hosts(peers.iter().map(|(peer, _)| peer));
         let me = self.membership.me();
         let own = self.store.head(&me.name);
         let mut threshold = own.map_or(u64::MAX, |it| joined_at(&it.record));
-        if peers.len() > 1 && holders == 0 {
+        if rejecters > 1 && holders == 0 {
             threshold = threshold.max(self.clock.saturating_sub(now.as_secs()));
         }
         let is_established = |&(peer, why): &(SocketAddr, StoreError)| {
-            (self.rejecter_joined_at(peer, why)).is_some_and(|at| at <= threshold)
+            let untrusted = self.acceptance.untrusted.get(&peer);
+            let is_at_fault = rejecters == 1 && untrusted.is_some_and(|(it, _)| it.has_changed_ca);
+            !is_at_fault && (self.rejecter_joined_at(peer, why)).is_some_and(|at| at <= threshold)
         };
-        let is_outvoted = peers.len() > holders && peers.iter().any(is_established);
+        let is_outvoted = rejecters > holders && peers.iter().any(is_established);
         let is_misplaced = !peers.is_empty() && !self.may_gossip_at(&me.name, me.address);
         OwnRejections {
             is_excluded: is_outvoted || is_misplaced,
@@ -106,10 +130,32 @@ impl Engine {
         }
     }
 
+    /// Ranks this node against one with another cluster key. The lower number is more established.
+    pub(crate) fn standing(&self) -> u64 {
+        let me = &self.membership.me().name;
+        if self.membership.count() > 0 {
+            0
+        } else if self.own_claims.has_joined {
+            1
+        } else if self.restored {
+            2
+        } else {
+            let own = self.store.head(me);
+            own.map_or(u64::MAX, |it| joined_at(&it.record).max(3))
+        }
+    }
+
     /// Returns the [`joined_at`] of a peer that rejects this node, once its record has arrived.
     fn rejecter_joined_at(&self, peer: SocketAddr, why: StoreError) -> Option<u64> {
-        if let Some((at, _)) = self.acceptance.untrusted.get(&peer) {
-            return Some(*at);
+        if why == TrustError::ChangedCa.into() {
+            return Some(0);
+        }
+        if let Some((untrusted, _)) = self.acceptance.untrusted.get(&peer) {
+            return Some(untrusted.joined_at);
+        }
+        // The peer has another CA, so a stored record of it is out of date.
+        if why == TrustError::BadCertificate.into() {
+            return None;
         }
         // With these reasons, the peer knows this node from an earlier run.
         if let StoreError::Implausible

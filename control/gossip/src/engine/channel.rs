@@ -32,7 +32,7 @@ impl Channel {
         self.source = source;
     }
 
-    pub(super) fn cipher(&self) -> &DatagramCipher {
+    pub(crate) fn cipher(&self) -> &DatagramCipher {
         &self.cipher
     }
 

@@ -108,6 +108,7 @@ impl Engine {
                 self.timers
                     .schedule(at, EngineTimer::EndProbation(whole.name.clone()));
             }
+            self.dispute_backdated_claims(&whole.name, now);
         }
         self.events.push(GossipEvent::Record(name));
     }

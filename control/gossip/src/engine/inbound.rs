@@ -10,7 +10,7 @@ use super::own_record::{ConflictingRecord, NameState};
 use super::swim::member_from_record;
 use super::{Engine, EngineTimer, GossipEvent, OneWayPeer};
 use crate::certificate::public_key;
-use crate::record::{MAX_SECONDS, NodeRecord, RecordContent, SignedRecord};
+use crate::record::{NodeRecord, RecordContent, SignedRecord};
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::{GossipAddresses, TrustError};
 use crate::wire::GossipMessage;
@@ -30,14 +30,7 @@ impl Engine {
             return self.acceptance.note_holder(from);
         }
         let may_live = |stored: &NodeRecord| self.may_be_alive(stored, now);
-        // This node's clock may be behind that of its earlier runs, whose records it must supersede.
-        let is_signed_here = signed.key == public_key(&self.key);
-        let clock = if is_signed_here {
-            MAX_SECONDS
-        } else {
-            self.clock
-        };
-        let new = match self.store.validate(signed, may_live, clock) {
+        let new = match self.store.validate(signed, may_live, self.clock) {
             Ok(Some(new)) => new,
             Ok(None) => return,
             Err(StoreError::Lives) if !self.is_confirmed_alive(signed, now) => {
@@ -48,6 +41,9 @@ impl Engine {
         if self.is_impostor(new.record(), signed) {
             return self.reject_record(from, signed, TrustError::OtherAddress.into(), now);
         }
+        if self.takes_held_name(from, new.record(), signed, now) {
+            return self.reject_record(from, signed, TrustError::NotTheFirst.into(), now);
+        }
         let (record, me) = (new.record(), self.membership.me());
         let uses_own_name = record.name == me.name && record.instance != me.instance;
         let is_head = record.part == 0;
@@ -57,7 +53,7 @@ impl Engine {
             if record.content == RecordContent::Forgotten {
                 self.start_absence_poll(now);
             }
-            if is_head && is_signed_here {
+            if is_head && signed.key == public_key(&self.key) {
                 self.supersede_identity(record, now);
             }
             self.schedule_refutation(ConflictingRecord::from_record(record), now);
@@ -100,6 +96,34 @@ impl Engine {
                 stored.is_some_and(|it| it.signed.key != signed.key)
             }
             _ => false,
+        }
+    }
+
+    /// Returns whether `record` uses a shared CA key to take the name of a node that may be alive.
+    fn takes_held_name(
+        &self,
+        from: SocketAddr,
+        record: &NodeRecord,
+        signed: &SignedRecord,
+        now: Duration,
+    ) -> bool {
+        let holder = (self.store.head(&record.name))
+            .filter(|it| self.store.is_ca_shared() && it.signed.key != signed.key);
+        let Some(holder) = holder else {
+            return false;
+        };
+        let RecordContent::Here { gossip: home, .. } = holder.record.content else {
+            return false;
+        };
+        match record.content {
+            RecordContent::Forgotten => false,
+            _ if record.name == self.membership.me().name => true,
+            _ if !self.may_gossip_at(&record.name, home) => false,
+            // A reinstalled machine sends its new key from its old address.
+            RecordContent::Here { gossip, .. } if gossip == home => {
+                from != home && self.may_be_alive(&holder.record, now)
+            }
+            _ => !self.liveness.is_stale(&record.name),
         }
     }
 
@@ -173,7 +197,7 @@ impl Engine {
         let from_owner =
             matches!(record.content, RecordContent::Here { gossip, .. } if gossip == from);
         if from_owner {
-            self.acceptance.note_untrusted(from, &record, now);
+            self.acceptance.note_untrusted(from, &record, reason, now);
         }
         if node == self.membership.me().name {
             if signed.verify(&self.cluster).is_ok() {

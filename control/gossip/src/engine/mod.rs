@@ -13,10 +13,12 @@ mod acceptance;
 mod api;
 mod channel;
 mod diagnostics;
+mod disputes;
 mod dissemination;
 mod fragmentation;
 mod inbound;
 mod isolation;
+mod joining;
 mod liveness;
 mod outdated;
 mod own_claims;
@@ -29,7 +31,7 @@ mod seeds;
 mod swim;
 mod timers;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,8 +48,10 @@ pub use self::api::{EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
 use self::channel::Channel;
 use self::diagnostics::PeerDiagnostics;
 pub use self::diagnostics::{OneWayPeer, RejectedRecord};
+use self::disputes::Tally;
 use self::dissemination::{PUSH_INTERVAL, QueuedPush};
 use self::fragmentation::RecordTransfers;
+use self::joining::Joining;
 use self::liveness::Liveness;
 pub use self::outdated::OutdatedNode;
 use self::outdated::V1Senders;
@@ -66,7 +70,7 @@ use crate::datagram_error::DatagramError;
 use crate::record::SignedRecord;
 use crate::store::{RecordStore, TableKind};
 use crate::trust::GossipAddresses;
-use crate::wire::{GossipMessage, Member};
+use crate::wire::{Dispute, GossipMessage, Member};
 
 /// How long this node remembers that a peer was absent (unreachable for a long time, or removed
 /// from the cluster), after the peer returns. This node must also have known a peer for at least
@@ -105,6 +109,8 @@ pub struct Engine {
     /// as a node's own).
     claim_history: ClaimHistory,
     own_claims: OwnClaims,
+    tallies: BTreeMap<Dispute, Tally>,
+    joining: Option<Joining>,
     absence: AbsenceTracker,
     /// Whether any records were restored from the cache at startup.
     restored: bool,
@@ -167,6 +173,8 @@ impl Engine {
             v1_senders: V1Senders::default(),
             claim_history: ClaimHistory::default(),
             own_claims: OwnClaims::default(),
+            tallies: BTreeMap::new(),
+            joining: None,
             absence: AbsenceTracker::default(),
             restored: false,
             joined_at: now,
@@ -195,10 +203,13 @@ impl Engine {
     }
 
     fn observation_time(&self, now: Duration) -> ObservationTime {
+        // The first record arrives just before its node becomes the first member.
+        let is_new =
+            !self.own_claims.has_joined || now.saturating_sub(self.joined_at) < BOOTSTRAP_PERIOD;
         ObservationTime {
             clock: self.clock,
             now,
-            bootstrapping: !self.restored && now.saturating_sub(self.joined_at) < BOOTSTRAP_PERIOD,
+            bootstrapping: !self.restored && is_new,
         }
     }
 
@@ -232,6 +243,13 @@ impl Engine {
                         .retry(&self.store, &mut self.channel, &mut self.timers, now);
                 }
                 EngineTimer::CompareClaims { last } => self.compare_claims(last, now),
+                EngineTimer::Join => self.continue_joining(now),
+                EngineTimer::Testify(dispute) => self.testify(&dispute),
+                EngineTimer::EndTally(dispute) => self.end_tally(&dispute, now),
+                EngineTimer::Verdict(it) => {
+                    let (dispute, claims) = *it;
+                    self.apply_verdict(&dispute, &claims);
+                }
                 EngineTimer::PollAbsence => {
                     let me = self.membership.me();
                     self.absence
@@ -356,6 +374,7 @@ impl Engine {
                     self.acceptance.note_rejection(from, why, now);
                 }
             }
+            GossipMessage::Backdated(dispute) => self.count_witness(from, &dispute, now),
             GossipMessage::WasAway(name) => self.handle_absence_query(from, &name, now),
             GossipMessage::Missed(how) => self.absence.record_vote(from, how),
             GossipMessage::RequestPieces(names) => {

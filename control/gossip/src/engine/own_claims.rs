@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::parts::Announcement;
 use super::{ABSENCE_WINDOW, Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
-use crate::claims::ClaimKey;
+use crate::claims::{ClaimKey, overlap};
 use crate::node::TAKE_OVER;
 use crate::wire::AbsenceVote;
 
@@ -47,7 +47,7 @@ pub(super) struct OwnClaims {
     min_timestamps: BTreeMap<ClaimKey, u64>,
     alone_since: Option<Duration>,
     /// Whether this node has seen any other cluster member since it started.
-    has_joined: bool,
+    pub(super) has_joined: bool,
 }
 
 fn claim_timestamps(announcement: &Announcement) -> impl Iterator<Item = (ClaimKey, u64)> {
@@ -135,16 +135,16 @@ impl Engine {
         }
     }
 
-    /// Checks this node's queued prefix claims for conflicts with newly seen claims of reachable
-    /// nodes. If one of this node's claims has to yield, it is re-signed with a later timestamp
-    /// than the other node's claim, because the older claim wins.
-    ///
-    /// Each pair is compared once, using the other claim's original timestamp, so that two nodes do
-    /// not yield to each other forever.
+    /// Evaluates the absence poll, and checks the queued claims. The `last` check empties the queue.
     pub(super) fn compare_claims(&mut self, last: bool, now: Duration) {
-        let Some(announcement) = self.own.as_ref().and_then(OwnRecord::announcement) else {
+        if self
+            .own
+            .as_ref()
+            .and_then(OwnRecord::announcement)
+            .is_none()
+        {
             return;
-        };
+        }
         let is_live = |name: &str| {
             let head = self.store.head(name);
             head.is_some_and(|held| self.is_reachable(&held.record))
@@ -153,6 +153,23 @@ impl Engine {
             AbsenceVote::No => {}
             how => self.own_claims.mark_absent(how, self.clock),
         }
+        self.yield_pending_claims(now);
+        if last {
+            self.own_claims.pending.clear();
+            self.own_claims.forgotten = false;
+        }
+    }
+
+    /// Checks this node's queued prefix claims for conflicts with newly seen claims of reachable
+    /// nodes. If one of this node's claims has to yield, it is re-signed with a later timestamp
+    /// than the other node's claim, because the older claim wins.
+    ///
+    /// Each pair is compared once, using the other claim's original timestamp, so that two nodes do
+    /// not yield to each other forever.
+    pub(super) fn yield_pending_claims(&mut self, now: Duration) {
+        let Some(announcement) = self.own.as_ref().and_then(OwnRecord::announcement) else {
+            return;
+        };
         let me = self.membership.me().name.clone();
         let mut younger = BTreeMap::new();
         for (own, mut since) in claim_timestamps(&announcement) {
@@ -172,13 +189,30 @@ impl Engine {
                 }
             }
         }
-        if last {
-            self.own_claims.pending.clear();
-            self.own_claims.forgotten = false;
+        self.raise_timestamps(younger, now);
+    }
+
+    /// Ends the probation of the claims that compete with this node's new or yielded ones. They are
+    /// new only to this node, which would otherwise take itself for the holder.
+    pub(super) fn end_rivals_probation(&mut self) {
+        let claims = &self.own_claims;
+        let unsettled = (claims.pending.iter())
+            .filter(|(key, is_new)| **is_new || claims.min_timestamps.contains_key(*key));
+        let rivals = unsettled.flat_map(|(key, _)| self.overlapping_claims(*key));
+        for (name, key, _) in rivals.collect::<Vec<_>>() {
+            self.claim_history.end_probation(&name, key);
+            self.liveness.mark_changed(&name);
         }
+    }
+
+    /// Announces this node's claims again, with the later timestamps in `younger`.
+    pub(super) fn raise_timestamps(&mut self, younger: BTreeMap<ClaimKey, u64>, now: Duration) {
         if younger.is_empty() {
             return;
         }
+        let Some(announcement) = self.own.as_ref().and_then(OwnRecord::announcement) else {
+            return;
+        };
         self.own_claims.min_timestamps.extend(younger.clone());
         self.events.push(GossipEvent::ClaimsYielded(younger));
         if let Err(error) = self.announce(announcement, now) {
@@ -199,7 +233,7 @@ impl Engine {
             for part in record.networks().iter().filter(|part| part.vni == vni) {
                 for claim in &part.prefixes {
                     let key = (vni, claim.prefix);
-                    let overlaps = own.contains(&claim.prefix) || claim.prefix.contains(&own);
+                    let overlaps = overlap((vni, own), key);
                     let Some(seen) = self
                         .claim_history
                         .get(&record.name, key)

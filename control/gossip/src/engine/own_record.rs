@@ -9,7 +9,8 @@ use super::pod_parts::PodParts;
 use super::{Engine, EngineTimer, GossipEvent};
 use crate::certificate::Certificate;
 use crate::record::{
-    MAX_JUMP, MAX_SECONDS, NodeRecord, RecordContent, RecordError, RecordVersion, SignedRecord,
+    FAR_FUTURE, MAX_JUMP, MAX_SECONDS, NodeRecord, RecordContent, RecordError, RecordVersion,
+    SignedRecord,
 };
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::TrustError;
@@ -98,6 +99,7 @@ impl Engine {
         let (mut content, start) = (content, self.own.is_none());
         if start {
             self.own_claims.absent_since = self.clock;
+            self.start_joining(now);
         }
         let queued = self.own_claims.adjust(&mut content, start, self.clock);
         let (version, address) = (self.next_version(), content.gossip);
@@ -295,6 +297,7 @@ impl Engine {
         }
         (self.own_claims).mark_absent(AbsenceVote::Forgotten, self.clock);
         self.own_claims.reset_comparisons();
+        self.start_joining(now);
         self.schedule_pending_claim_checks(now);
         Ok(())
     }
@@ -327,12 +330,12 @@ impl Engine {
     /// Raises the version of this node's gossip record above `stored`. `stored` is the version of a
     /// record that peers hold under this node's name, but that is signed with a different key.
     /// Without the higher version, the peers would ignore this node's record even after the name is
-    /// freed. Returns `false` if `stored` is too far ahead of the clock.
+    /// freed. Returns `false` if `stored` is implausibly high.
     pub(super) fn supersede_version(&mut self, stored: RecordVersion, now: Duration) -> bool {
         let Some(own) = self.own.clone().filter(|own| own.version <= stored) else {
             return true;
         };
-        let baseline = own.version.incarnation.max(self.clock);
+        let baseline = own.version.incarnation.max(FAR_FUTURE);
         if stored.incarnation > baseline.saturating_add(MAX_JUMP) {
             return false;
         }

@@ -68,7 +68,8 @@ impl Engine {
         let stored = self.store.head(name)?;
         let record = self.store.merged_record(stored);
         let silent_since = self.liveness.unreachable_since(name);
-        let overdue = self.liveness.is_stale(name);
+        // A forgotten node's replacement may look stale, if this node was cut off.
+        let overdue = self.liveness.is_stale(name) || self.claim_history.is_returning(name, now);
         Some(NodeSnapshot {
             since: stored.since,
             answers: self.is_reachable(&record),

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use foca::Timer;
 
-use crate::wire::Member;
+use super::disputes::LateClaim;
+use crate::wire::{Dispute, Member};
 
 /// An action in the engine's timer queue.
 #[derive(Clone, Debug)]
@@ -16,6 +17,14 @@ pub(super) enum EngineTimer {
     /// Starts another digest exchange early, because the last exchange may have been incomplete.
     FollowUpPull,
     Seek,
+    /// Runs the next round of a starting node's synchronization.
+    Join,
+    /// Notifies the parties of a dispute that this node is a witness.
+    Testify(Box<Dispute>),
+    /// Ends the count of a dispute's witnesses.
+    EndTally(Box<Dispute>),
+    /// Applies the outcome of a dispute on a witness.
+    Verdict(Box<(Dispute, Vec<LateClaim>)>),
     ResolveNameConflict,
     /// Retries the requests for records that have not arrived.
     RetryRequests,

@@ -36,6 +36,8 @@ const PODS_VNI: u32 = 0;
 /// previously unknown node. As a Unix time, the bound is thousands of years in the future. The
 /// bound is still low enough that adding to such a timestamp or number cannot overflow.
 pub const MAX_SECONDS: u64 = 1 << 40;
+/// A Unix time that no clock reaches, and that leaves ample room below [`MAX_SECONDS`].
+pub(crate) const FAR_FUTURE: u64 = MAX_SECONDS / 2;
 /// The limit, in seconds, on how far a received incarnation number can be ahead. The number is
 /// compared with the node's stored incarnation or the local Unix time, whichever is higher.
 /// Incarnations can be compared with times because a starting node sets its incarnation to the Unix

@@ -20,7 +20,7 @@ pub use self::digest::{RecordSummary, SummaryRange};
 pub use self::table::RecordTable;
 use crate::pods::NodePods;
 use crate::record::{
-    MAX_JUMP, MAX_PARTS, MAX_SECONDS, NameHash, NodeRecord, RecordContent, RecordError,
+    FAR_FUTURE, MAX_JUMP, MAX_PARTS, MAX_SECONDS, NameHash, NodeRecord, RecordContent, RecordError,
     RecordVersion, SignedRecord,
 };
 use crate::record_v1;
@@ -160,6 +160,11 @@ impl RecordStore {
             records: RecordTable::default(),
             pods: RecordTable::default(),
         }
+    }
+
+    /// Returns whether every node has the CA key, and can therefore certify any name.
+    pub(super) const fn is_ca_shared(&self) -> bool {
+        matches!(self.trust, TrustPolicy::SharedAuthority(_))
     }
 
     /// Uses a shared cache to skip signatures that other stores have already verified.
@@ -504,10 +509,10 @@ impl RecordStore {
 /// Returns whether a record's incarnation number is plausible. The number must be low enough that
 /// the record's node can still replace the record by publishing a higher incarnation number.
 ///
-/// For a known node, the bound is [`MAX_JUMP`] above the stored incarnation or the clock. The
+/// For a known node, the bound is [`MAX_JUMP`] above the stored incarnation or [`FAR_FUTURE`]. The
 /// node's own records may jump twice as far, so that peers that missed a forged record still accept
-/// its refutation. An unknown node is bounded only by [`MAX_SECONDS`], which tolerates wrong
-/// clocks.
+/// its refutation. The local clock may be wrong, so it bounds only a `forget`, which repeats the
+/// stored incarnation. An unknown node is bounded by [`MAX_SECONDS`].
 fn is_plausible(
     signed: &SignedRecord,
     record: &NodeRecord,
@@ -515,9 +520,11 @@ fn is_plausible(
     clock: u64,
 ) -> bool {
     let limit = stored.map_or(MAX_SECONDS, |held| {
-        let own = held.signed.key == signed.key && record.content != RecordContent::Forgotten;
+        let forgets = record.content == RecordContent::Forgotten;
+        let own = held.signed.key == signed.key && !forgets;
         let jump = if own { 2 * MAX_JUMP } else { MAX_JUMP };
-        let from = held.record.version.incarnation.max(clock);
+        let least = if forgets { clock } else { FAR_FUTURE };
+        let from = held.record.version.incarnation.max(least);
         from.saturating_add(jump)
     });
     record.version.incarnation.max(record.started) <= limit

@@ -1,7 +1,7 @@
 //! The handle for querying and controlling the running gossip task.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -42,9 +42,8 @@ pub struct GossipStatus {
     pub refused_records: Vec<RejectedRecordStatus>,
     /// The peers that reject this node's record.
     pub refused_by: OwnRejections,
-    /// The senders of datagrams with an unknown cluster key, since the last time that this node had
-    /// a live peer.
-    pub unknown_key_senders: BTreeSet<IpAddr>,
+    /// A peer that does not know this node's cluster key, if this node is the one at fault.
+    pub key_rejected_by: Option<SocketAddr>,
     /// The peers with one-way connectivity: this node receives their datagrams, but they do not
     /// receive this node's datagrams.
     pub one_way: Vec<OneWayStatus>,

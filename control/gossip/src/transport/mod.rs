@@ -2,14 +2,15 @@
 //! control thread.
 
 mod handle;
+mod key_mismatch;
 mod listener;
 mod log_limiter;
 mod peers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,6 +21,7 @@ use tracing::{debug, info, warn};
 
 use self::handle::GossipCommand;
 pub use self::handle::{GossipHandle, GossipStatus, OneWayStatus, RejectedRecordStatus};
+use self::key_mismatch::KeyMismatches;
 use self::listener::GossipSocket;
 use self::log_limiter::SourceLogLimiter;
 pub use self::peers::PeerStatus;
@@ -53,8 +55,6 @@ const PERSIST_DELAY: Duration = Duration::from_secs(2);
 const PERSIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of extra datagrams read per wakeup, so that a flood cannot starve the timers.
 const BATCH: usize = 64;
-/// The maximum number of entries in [`GossipStatus::unknown_key_senders`].
-const MAX_UNKNOWN_KEY_SENDERS: usize = 256;
 
 /// The options for starting [`Gossip`].
 #[derive(Clone, Debug)]
@@ -124,7 +124,7 @@ pub struct Gossip {
     log_limiter: SourceLogLimiter,
     dropped_datagrams: BTreeMap<DatagramError, u64>,
     rejected_records: BTreeMap<StoreError, u64>,
-    unknown_key_senders: BTreeSet<IpAddr>,
+    key_mismatches: KeyMismatches,
     yielded: Option<Member>,
 }
 
@@ -202,7 +202,7 @@ impl Gossip {
             log_limiter: SourceLogLimiter::default(),
             dropped_datagrams: BTreeMap::new(),
             rejected_records: BTreeMap::new(),
-            unknown_key_senders: BTreeSet::new(),
+            key_mismatches: KeyMismatches::default(),
             yielded: None,
         };
         // Make the cached records visible before the task runs.
@@ -301,12 +301,23 @@ impl Gossip {
     }
 
     fn receive(&mut self, received: io::Result<(usize, SocketAddr)>, buffer: &mut [u8]) {
-        let now = self.now();
-        match received {
-            Ok((len, from)) => self.engine.handle_datagram(from, &mut buffer[..len], now),
+        let (datagram, from) = match received {
+            Ok((len, from)) => (&mut buffer[..len], from),
             // This is an ICMP error for a sent datagram. SWIM detects the failure by itself.
-            Err(error) => debug!(%error, "gossip"),
+            Err(error) => return debug!(%error, "gossip"),
+        };
+        let now = self.now();
+        let cipher = self.engine.channel.cipher();
+        if (self.key_mismatches).receive(from, datagram, cipher.session(), now) {
+            return;
         }
+        if let Some(session) = cipher.foreign_session(datagram)
+            && let Some(notice) = (self.key_mismatches).notice(session, self.engine.standing(), now)
+        {
+            // The sender tries again if the notice is lost.
+            let _ = self.listener.send(&notice, from);
+        }
+        self.engine.handle_datagram(from, datagram, now);
     }
 
     fn handle_command(&mut self, request: GossipCommand) {
@@ -402,7 +413,7 @@ impl Gossip {
                 })
                 .collect(),
             refused_by: self.engine.own_rejections(now),
-            unknown_key_senders: self.unknown_key_senders.clone(),
+            key_rejected_by: (self.key_mismatches).outranked_by(self.engine.standing(), now),
             one_way: one_way
                 .map(|way| OneWayStatus {
                     node: way.member.name,
@@ -513,7 +524,11 @@ impl Gossip {
 
     /// Converts an engine snapshot to the published form, which uses `Instant` for times.
     fn to_node_state(&self, snapshot: NodeSnapshot) -> GossipNodeState {
+        let me = self.engine.member();
         GossipNodeState {
+            is_joining: snapshot.record.name == me.name
+                && self.engine.is_joining()
+                && self.peers.has_others(me.address),
             ages: Arc::new(snapshot.ages),
             since: self.start + snapshot.since,
             answers: snapshot.answers,
@@ -529,7 +544,6 @@ impl Gossip {
         let now = Instant::now();
         match event {
             GossipEvent::Up(member) => {
-                self.unknown_key_senders.clear();
                 info!(node = member.name, address = %member.address, "a node is reachable");
             }
             GossipEvent::Down(member) => {
@@ -538,12 +552,6 @@ impl Gossip {
             GossipEvent::Record(_) => {}
             GossipEvent::DatagramDropped { from, why } => {
                 *self.dropped_datagrams.entry(why).or_default() += 1;
-                if why == DatagramError::UnknownKey
-                    && self.engine.membership.count() == 0
-                    && self.unknown_key_senders.len() < MAX_UNKNOWN_KEY_SENDERS
-                {
-                    self.unknown_key_senders.insert(from.ip());
-                }
                 if self.log_limiter.allow(from.ip(), now) {
                     warn!(%from, "a gossip datagram was dropped: {why}");
                 }

@@ -142,6 +142,11 @@ impl ConfiguredPeers {
         self.list.iter().any(|peer| peer.port == port)
     }
 
+    /// Returns whether any peer may be another node than the one at `own`.
+    pub(super) fn has_others(&self, own: SocketAddr) -> bool {
+        self.list.iter().any(|peer| !peer.addresses.contains(&own))
+    }
+
     /// Returns whether any peer has no address.
     pub(super) fn has_unresolved(&self) -> bool {
         self.list.iter().any(|peer| peer.addresses.is_empty())

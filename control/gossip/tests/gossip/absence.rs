@@ -142,14 +142,7 @@ fn rejoin_with_forgotten_node(alone: usize, seed: u64) -> (SimNetwork, [(usize, 
 fn rejoining_node_prefers_a_live_replacement_to_a_forgotten_node() {
     for seed in 0..seeds(SEEDS) {
         let (mut net, of) = rejoin_with_forgotten_node(2, seed);
-        for _ in 0..600 {
-            net.run(Duration::from_millis(100));
-            assert_owner(&net, &[0, 3, 4], &of, 4, "on the nodes that stayed");
-            // The replacement is stale, and loses to any live node, until node 2 reaches it.
-            if !net.snapshot(2, 4).overdue {
-                assert_owner(&net, &[2], &of, 4, "on the rejoining node");
-            }
-        }
+        crate::claims::run_asserting_owner(&mut net, 60, &[0, 2, 3, 4], &of, 4);
         assert_owner(&net, &[0, 1, 2, 3, 4], &of, 4, "in the end");
     }
 }

@@ -1,7 +1,7 @@
 //! All nodes, including those that join later, agree on the owner of a contested prefix.
 
 use crate::net::{Faults, SimNetwork};
-use crate::{cluster, secs};
+use crate::{cluster, secs, seeds};
 
 pub(crate) const PREFIX: &str = "10.244.2.0/24";
 const HALF: &str = "10.244.2.0/25";
@@ -36,7 +36,7 @@ pub(crate) fn assert_owner(
 
 /// Runs the simulation, and asserts that all `observers` see node `owner` as the winner among the
 /// competing prefix `claims` for the whole time.
-fn run_asserting_owner(
+pub(crate) fn run_asserting_owner(
     net: &mut SimNetwork,
     seconds: u64,
     observers: &[usize],
@@ -198,7 +198,7 @@ fn nodes_agree_on_the_owner_after_a_full_restart() {
 /// clock errors.
 #[test]
 fn ownership_converges_after_random_events() {
-    for seed in 0..20 {
+    for seed in 0..seeds(400) {
         let mut net = cluster(5, 400 + seed, Faults::default());
         let mut up = [true; 5];
         let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;

@@ -3,7 +3,10 @@
 mod absence;
 mod claims;
 mod cost;
+mod disputes;
 mod hostile;
+mod joining;
+mod names;
 mod net;
 mod noise;
 mod pods;

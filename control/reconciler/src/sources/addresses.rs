@@ -62,6 +62,18 @@ fn oldest_claim(node: &NodeAnnouncement) -> u64 {
     ages.min().unwrap_or(u64::MAX)
 }
 
+/// Returns the sort key of nodes that have the same VTEP MAC. The lowest key keeps it. `listed` names
+/// the nodes that have a Node object, whose age no member can forge.
+fn mac_rank<'a>(node: &'a NodeAnnouncement, listed: &BTreeSet<&str>) -> (bool, bool, u64, &'a str) {
+    let name = node.name();
+    (
+        node.overdue,
+        !listed.contains(name),
+        oldest_claim(node),
+        name,
+    )
+}
+
 impl<'a> Merger<'a> {
     /// Validates the addresses and MACs that other nodes announce. Returns one entry for each
     /// combination of a remote node and a local network that the node belongs to.
@@ -74,7 +86,9 @@ impl<'a> Merger<'a> {
         let mut order: Vec<_> = (self.sources.announced.iter().enumerate())
             .filter(|(_, node)| node.name() != self.sources.node)
             .collect();
-        order.sort_by_key(|(_, node)| (node.overdue, oldest_claim(node), node.name()));
+        let listed = self.sources.cluster.iter().flatten();
+        let listed: BTreeSet<&str> = listed.map(|it| &*it.name).collect();
+        order.sort_by_key(|(_, node)| mac_rank(node, &listed));
         let mut macs = BTreeMap::new();
         let mut parts = Vec::new();
         for (index, node) in order {
@@ -120,7 +134,7 @@ impl<'a> Merger<'a> {
                     announced,
                 };
                 if let Some((what, why)) = self.check_member(&part, vtep, statics, &mut macs) {
-                    self.report_lost_mac(node, &part);
+                    self.report_lost_mac(node, &part, &listed);
                     self.reject_announced(index, &what, why);
                     continue;
                 }
@@ -140,7 +154,12 @@ impl<'a> Merger<'a> {
     }
 
     /// Reports a conflict if `node` has this node's VTEP MAC, and the other nodes leave it to `node`.
-    fn report_lost_mac(&mut self, node: &NodeAnnouncement, part: &NetworkMember<'_>) {
+    fn report_lost_mac(
+        &mut self,
+        node: &NodeAnnouncement,
+        part: &NetworkMember<'_>,
+        listed: &BTreeSet<&str>,
+    ) {
         let sources = self.sources;
         let me = sources
             .announced
@@ -152,8 +171,7 @@ impl<'a> Merger<'a> {
             return;
         };
         let mac = network.vtep_macs.for_underlay(vtep);
-        let is_ahead =
-            (node.overdue, oldest_claim(node), node.name()) < (false, oldest_claim(me), me.name());
+        let is_ahead = mac_rank(node, listed) < mac_rank(me, listed);
         if mac == part.mac_over(vtep) && is_ahead {
             let why = format!(
                 "node {} had it first, so other nodes do not route here",

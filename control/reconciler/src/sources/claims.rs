@@ -206,7 +206,9 @@ impl<'a> Merger<'a> {
         }
         for (count, (other, owner)) in taken.iter().enumerate() {
             if *owner == PrefixOwner::Local {
-                self.report_lost_claim(claim, *other, &ownership.allowed);
+                for contested in intersect(*other, &claim.permitted) {
+                    self.report_lost_claim(claim, *other, contested, &ownership.allowed);
+                }
             }
             if count >= MAX_NAMED {
                 continue;
@@ -228,12 +230,13 @@ impl<'a> Merger<'a> {
     }
 
     /// Reports a conflict if another node's `claim` takes precedence over this node's claim to the
-    /// local prefix `own`. In that case, the rest of the cluster sends the traffic for the
-    /// contested addresses to the node that made `claim`.
+    /// `contested` part of the local prefix `own`. In that case, the rest of the cluster sends the
+    /// traffic for that part to the node that made `claim`.
     fn report_lost_claim(
         &mut self,
         claim: &RankedClaim<'_>,
         own: IpNet,
+        contested: IpNet,
         allowed: &NetworkAllowlists<'_>,
     ) {
         let sources = self.sources;
@@ -246,7 +249,7 @@ impl<'a> Merger<'a> {
             let networks = node.record.networks().iter();
             let mine = networks.filter(|n| n.vni == network.vni.get());
             let mine = mine.flat_map(|network| &network.prefixes);
-            let since = mine.filter(|c| c.prefix.contains(&own));
+            let since = mine.filter(|c| c.prefix.contains(&contested));
             since.map(|c| node.since(network.vni.get(), c)).min()
         } else {
             let mut nodes = sources.cluster.iter().flatten();
@@ -263,7 +266,7 @@ impl<'a> Merger<'a> {
         let why = format!("node {name} claimed {prefix} first, so other nodes route it to {name}");
         self.merged.lost.push(LostPrefix {
             network: claim.part.network,
-            prefix: own,
+            prefix: contested,
             why: why.clone(),
         });
         self.reject(Source::Gossip, me, &own, why);

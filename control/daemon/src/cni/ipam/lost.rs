@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use viaduct_reconciler::sources::LostPrefix;
 
 use crate::orchestrator::StateSnapshot;
@@ -12,9 +13,21 @@ pub(crate) fn lost_address(
     network: usize,
     address: IpAddr,
 ) -> Option<String> {
+    lost_whole(state, network, address.into())
+}
+
+/// Returns the lost prefixes of a network.
+pub(crate) fn lost_prefixes(state: &StateSnapshot, network: usize) -> Vec<IpNet> {
+    let lost = state.merged.wanted.lost.iter();
+    let lost = lost.filter(|it| it.network == network);
+    lost.map(|it| it.prefix).collect()
+}
+
+/// Returns the reason why no container may get any address in `range`.
+fn lost_whole(state: &StateSnapshot, network: usize, range: IpNet) -> Option<String> {
     let mut lost = state.merged.wanted.lost.iter();
     let LostPrefix { prefix, why, .. } =
-        lost.find(|it| it.network == network && it.prefix.contains(&address))?;
+        lost.find(|it| it.network == network && it.prefix.contains(&range))?;
     Some(format!(
         "this node assigns no addresses from {prefix}: {why}"
     ))
@@ -25,7 +38,7 @@ pub(crate) fn lost_family(state: &StateSnapshot, network: usize) -> Option<Strin
     let prefixes = &state.desired.config().networks[network].pod_prefixes;
     [true, false].into_iter().find_map(|v4| {
         let family = prefixes.iter().filter(|it| it.addr().is_ipv4() == v4);
-        let reasons = family.map(|it| lost_address(state, network, it.addr()));
+        let reasons = family.map(|it| lost_whole(state, network, *it));
         reasons.collect::<Option<Vec<_>>>()?.pop()
     })
 }

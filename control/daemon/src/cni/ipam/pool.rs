@@ -11,7 +11,7 @@ use viaduct_cni::protocol::{CniError, code};
 use super::capacity::{
     addresses_in_cool_down, addresses_in_use, allocatable_count, exhaustion_message,
 };
-use super::lost::{lost_address, lost_family};
+use super::lost::{lost_family, lost_prefixes};
 use crate::orchestrator::StateSnapshot;
 
 /// The pod address allocator. It tracks the addresses that are reserved for CNI ADD requests that
@@ -92,19 +92,19 @@ impl IpamPool {
                 .map(|(_, it)| it),
         );
         let prefixes = &config.networks[network].pod_prefixes;
+        let excluded = lost_prefixes(state, network);
         let mut addresses = Vec::new();
         for v4 in [true, false] {
             let mut all = prefixes
                 .iter()
                 .filter(|it| it.addr().is_ipv4() == v4)
-                .filter(|it| lost_address(state, network, it.addr()).is_none())
                 .peekable();
             if all.peek().is_none() {
                 continue;
             }
             let found = all.find_map(|&prefix| {
                 let last = pool.last.entry((network, prefix)).or_insert(0);
-                next_free(prefix, last, &taken)
+                next_free(prefix, last, &taken, &excluded)
             });
             addresses.push(found.ok_or_else(|| {
                 CniError::new(
@@ -125,11 +125,17 @@ impl IpamPool {
 }
 
 /// Returns the next free address in `prefix`. The search starts after the offset `last` within the
-/// prefix, and wraps around at the end. `last` is set to the offset of the returned address.
-fn next_free(prefix: IpNet, last: &mut u128, taken: &HashSet<IpAddr>) -> Option<IpAddr> {
+/// prefix, skips the `excluded` ranges, and wraps around at the end. `last` is set to the offset of
+/// the returned address.
+fn next_free(
+    prefix: IpNet,
+    last: &mut u128,
+    taken: &HashSet<IpAddr>,
+    excluded: &[IpNet],
+) -> Option<IpAddr> {
     let usable = allocatable_count(prefix);
-    // Among `taken.len() + 1` distinct addresses, at least one is free.
-    let tries = usable.min(taken.len() as u128 + 1);
+    // Each failed try passes a taken address or an excluded range.
+    let tries = usable.min((taken.len() + excluded.len()) as u128 + 1);
     for _ in 0..tries {
         *last = if *last < 2 || *last > usable {
             2
@@ -143,11 +149,20 @@ fn next_free(prefix: IpNet, last: &mut u128, taken: &HashSet<IpAddr>) -> Option<
             }
             IpAddr::V6(base) => Ipv6Addr::from_bits(base.to_bits() + *last).into(),
         };
-        if !taken.contains(&address) {
+        if let Some(range) = excluded.iter().find(|it| it.contains(&address)) {
+            *last = last.saturating_add(bits(range.broadcast()) - bits(address));
+        } else if !taken.contains(&address) {
             return Some(address);
         }
     }
     None
+}
+
+fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(it) => it.to_bits().into(),
+        IpAddr::V6(it) => it.to_bits(),
+    }
 }
 
 #[cfg(test)]
@@ -160,7 +175,7 @@ mod tests {
         let mut taken: HashSet<IpAddr> = taken.collect();
         let mut last = 0;
         let next = || {
-            let address = next_free(prefix, &mut last, &taken)?;
+            let address = next_free(prefix, &mut last, &taken, &[])?;
             taken.insert(address);
             Some(address.to_string())
         };
@@ -186,10 +201,28 @@ mod tests {
     }
 
     #[test]
+    fn only_the_lost_part_of_a_prefix_is_skipped() {
+        let first = |prefix: &str, lost: &[&str]| {
+            let lost: Vec<_> = lost
+                .iter()
+                .map(|it| it.parse().expect("a prefix"))
+                .collect();
+            let prefix = prefix.parse().expect("a prefix");
+            next_free(prefix, &mut 0, &HashSet::new(), &lost).map(|it| it.to_string())
+        };
+        let halves = ["10.244.0.0/24", "10.244.1.0/24"];
+        let free = first("10.244.0.0/22", &halves);
+        assert_eq!(free.as_deref(), Some("10.244.2.0"));
+        assert_eq!(first("10.244.0.0/23", &halves), None);
+        let free = first("fd00::/48", &["fd00::/64"]);
+        assert_eq!(free.as_deref(), Some("fd00:0:0:1::"));
+    }
+
+    #[test]
     fn released_addresses_are_reused_last() {
         let prefix = "10.244.1.0/24".parse().expect("a prefix");
         let (mut last, none) = (0, HashSet::new());
-        let next = || next_free(prefix, &mut last, &none).expect("free");
+        let next = || next_free(prefix, &mut last, &none, &[]).expect("free");
         let given: HashSet<_> = std::iter::repeat_with(next).take(253).collect();
         assert_eq!(given.len(), 253);
     }

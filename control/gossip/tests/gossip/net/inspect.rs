@@ -66,6 +66,18 @@ impl SimNetwork {
         known.expect("it has said something")
     }
 
+    /// Returns whether `node` finds that the cluster rejects it, which makes it unready.
+    pub fn is_excluded(&self, node: usize) -> bool {
+        let engine = self.nodes[node].engine.as_ref().expect("it runs");
+        engine.own_rejections(self.clock(node)).is_excluded
+    }
+
+    /// Returns whether `node` is still waiting for the cluster's records.
+    pub fn is_joining(&self, node: usize) -> bool {
+        let engine = self.nodes[node].engine.as_ref();
+        engine.expect("it runs").is_joining()
+    }
+
     fn live(&self) -> impl Iterator<Item = (usize, &Engine)> {
         let engines = self.nodes.iter().enumerate();
         engines.filter_map(|(n, node)| Some((n, node.engine.as_ref()?)))

@@ -13,9 +13,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ring::signature::Ed25519KeyPair;
 use viaduct_gossip::{
-    Announcement, DatagramCipher, Engine, EngineOptions, GossipEvent, GossipMessage, KeyRing,
-    Member, NameHash, NetworkPart, PodGroup, PrefixClaim, RecordCache, SignatureCache, SwimTimings,
-    TrustPolicy,
+    Announcement, Certificate, CertificateBody, DatagramCipher, Engine, EngineOptions, GossipEvent,
+    GossipMessage, KeyRing, Member, NameHash, NetworkPart, PodGroup, PrefixClaim, RecordCache,
+    SignatureCache, SwimTimings, TrustPolicy, public_key,
 };
 
 /// The Unix time at which simulations start.
@@ -33,6 +33,10 @@ pub struct Faults {
 /// A simulated node. It has an engine only while it runs.
 struct SimNode {
     name: String,
+    /// Distinguishes the keys of nodes that have the same name.
+    key_number: u8,
+    /// The seed of the CA key that the node has. Without one, it trusts on first use.
+    ca: Option<u8>,
     incarnation: u64,
     engine: Option<Engine>,
     /// The number of times that the simulated node has changed its prefixes. Every node announces
@@ -66,6 +70,8 @@ pub struct SimNetwork {
     pub detection: SwimTimings,
     /// The partition of each node. Nodes in different partitions cannot reach each other.
     pub sides: Vec<u8>,
+    /// A lying node, which does not yield to the witnesses of its backdated claims.
+    pub ignores_disputes: Option<usize>,
     nodes: Vec<SimNode>,
     wakes: BTreeSet<(Duration, usize)>,
     wake_of: Vec<Option<Duration>>,
@@ -110,12 +116,21 @@ pub fn content(node: usize, at: SocketAddr, change: u8) -> Announcement {
     }
 }
 
+fn is_dispute(datagram: &[u8]) -> bool {
+    let mut cipher = DatagramCipher::new(KeyRing::new("simulated", &[[1; 32]]), [0; 16]);
+    let mut datagram = datagram.to_vec();
+    let message = (cipher.decrypt(&mut datagram)).and_then(|(_, it)| GossipMessage::from_bytes(it));
+    matches!(message, Ok(GossipMessage::Backdated(_)))
+}
+
 impl SimNetwork {
     /// Creates a network of `count` stopped nodes.
     pub fn new(count: usize, seed: u64, faults: Faults) -> Self {
         let nodes = (0..count)
             .map(|n| SimNode {
                 name: format!("node-{n}"),
+                key_number: 0,
+                ca: None,
                 incarnation: 0,
                 engine: None,
                 changes: 0,
@@ -135,6 +150,7 @@ impl SimNetwork {
             path: usize::MAX,
             detection: SwimTimings::default(),
             sides: vec![0; count],
+            ignores_disputes: None,
             nodes,
             wakes: BTreeSet::new(),
             wake_of: vec![None; count],
@@ -149,6 +165,38 @@ impl SimNetwork {
 
     pub fn name(&mut self, node: usize, name: &str) {
         name.clone_into(&mut self.nodes[node].name);
+    }
+
+    /// Gives a node another signing key from its next start.
+    pub fn replace_key(&mut self, node: usize) {
+        self.nodes[node].key_number += 1;
+    }
+
+    /// Gives a node the CA key with the seed `ca` from its next start.
+    pub fn set_ca(&mut self, node: usize, ca: u8) {
+        self.nodes[node].ca = Some(ca);
+    }
+
+    /// Makes a node's next start set its incarnation from the true time, as a real node does.
+    pub fn advance_incarnation(&mut self, node: usize) {
+        self.nodes[node].incarnation = self.time_of_day();
+    }
+
+    fn ca_key(&self, node: usize) -> Option<Ed25519KeyPair> {
+        let seed = [self.nodes[node].ca?; 32];
+        Some(Ed25519KeyPair::from_seed_unchecked(&seed).expect("32 bytes"))
+    }
+
+    /// Returns a certificate for `name` and the key of `node`, if that node has a CA key.
+    pub fn certificate(&self, node: usize, name: &str) -> Option<Certificate> {
+        let body = CertificateBody {
+            name: name.to_owned(),
+            key: public_key(&self.key(node)),
+            issued: self.time_at(node),
+            prefixes: None,
+            addresses: None,
+        };
+        Some(Certificate::new(body, "simulated", &self.ca_key(node)?).expect("short"))
     }
 
     /// Returns a node's current gossip address.
@@ -174,6 +222,10 @@ impl SimNetwork {
         let (own, seed) = (self.address_of(node), self.address_of(seed));
         let (key, clock) = (self.key(node), self.time_at(node));
         let announcement = self.announcement_of(node);
+        let certificate = self.certificate(node, &self.nodes[node].name);
+        let trust = self.ca_key(node).map_or(TrustPolicy::FirstSight, |ca| {
+            TrustPolicy::SharedAuthority(public_key(&ca))
+        });
         let it = &mut self.nodes[node];
         it.incarnation += 1;
         it.ahead = Duration::ZERO;
@@ -187,8 +239,8 @@ impl SimNetwork {
                 renewal: 0,
             },
             detection: self.detection,
-            trust: TrustPolicy::FirstSight,
-            certificate: None,
+            trust,
+            certificate,
             verified: Some(self.verified.clone()),
             keys: KeyRing::new("simulated", &[[1; 32]]),
             seed: self.rng.random(),
@@ -353,8 +405,9 @@ impl SimNetwork {
 
     /// Returns a node's signing key.
     pub fn key(&self, node: usize) -> Ed25519KeyPair {
-        // Nodes with the same name share a key.
+        // Nodes with the same name share a key, unless one has replaced it.
         let mut secret = [0; 32];
+        secret[8] = self.nodes[node].key_number;
         let name = NameHash::of(&self.nodes[node].name);
         secret[..8].copy_from_slice(&name.0.to_be_bytes());
         Ed25519KeyPair::from_seed_unchecked(&secret).expect("32 bytes")
@@ -464,7 +517,8 @@ impl SimNetwork {
                 self.flush(node);
             } else {
                 let (_, (from, to, mut bytes)) = self.in_flight.pop_first().expect("one");
-                if self.sides[from] != self.sides[to] {
+                let is_ignored = self.ignores_disputes == Some(to) && is_dispute(&bytes);
+                if self.sides[from] != self.sides[to] || is_ignored {
                     continue;
                 }
                 let (now, from) = (self.clock(to), self.address_of(from));

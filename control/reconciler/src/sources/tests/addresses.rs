@@ -71,6 +71,24 @@ fn an_address_has_one_node() {
     assert_eq!(rejections(&all), ["liar 192.0.2.1: only a may use it"]);
 }
 
+/// Both nodes are reachable at one address, or neither is, as after this node's restart.
+#[test]
+fn the_older_node_keeps_a_shared_vtep() {
+    for (first, later) in [("a", "c"), ("c", "a")] {
+        for reachable in [true, false] {
+            let claimant = |name, prefix, time| NodeAnnouncement {
+                reachable,
+                ..since(node(name, &["192.0.2.1"], &[prefix]), time)
+            };
+            let all = merged(&[
+                claimant(first, "10.244.1.0/24", 1),
+                claimant(later, "10.244.3.0/24", 2),
+            ]);
+            assert_eq!(learned(&all), [format!("{first} 10.244.1.0/24")]);
+        }
+    }
+}
+
 #[test]
 fn additional_address_needs_an_allowlist() {
     let a = || {

@@ -144,3 +144,21 @@ fn oldest_claim_wins_unless_its_node_is_overdue() {
     (silent.reachable, silent.overdue) = (false, true);
     assert_eq!(merged(&[me, silent]).1.len(), 1, "not at home");
 }
+
+/// This node has widened its prefix from 10.244.2.0/24 to 10.244.0.0/21.
+#[test]
+fn this_node_loses_only_the_part_that_another_node_had_first() {
+    let prefixes = ["10.244.0.0/21", "10.244.2.0/24"];
+    let mut me = since(node("node-b", &["192.0.2.2"], &prefixes), 9);
+    part(&mut me).prefixes[1].since = 5;
+    let mut sources = sources();
+    sources.networks[0].pod_prefixes = nets(&prefixes[..1]);
+    sources.announced = vec![
+        me,
+        since(node("a", &["192.0.2.1"], &["10.244.1.0/24"]), 7),
+        since(node("c", &["192.0.2.3"], &["10.244.2.0/25"]), 7),
+    ];
+    let lost = merged_of(&sources).0.lost;
+    let lost: Vec<_> = lost.iter().map(|it| it.prefix).collect();
+    assert_eq!(lost, nets(&["10.244.1.0/24"]));
+}

@@ -364,3 +364,18 @@ fn the_younger_node_object_loses_a_shared_pod_cidr() {
         assert_eq!(!merged.lost.is_empty(), has_lost, "{merged:?}");
     }
 }
+
+/// The machine without a Node object backdates its claim. It copies the MAC of this node or of `a`.
+#[test]
+fn a_node_object_keeps_its_vtep_mac() {
+    let me = node("node-b", &["192.0.2.2"], &["10.244.2.0/24"]);
+    let own_mac = testing::options().networks[0].vtep_macs.v4.0;
+    for mac in [own_mac, [2, 0, 0, 0, 0, 1]] {
+        let mut liar = since(node("liar", &["192.0.2.6"], &["10.244.6.0/24"]), 1);
+        part(&mut liar).mac = mac;
+        let nodes = vec![cluster_node("a", &["10.244.1.0/24"], Some(1))];
+        let all = merged_of(&in_cluster(nodes, vec![me.clone(), liar]));
+        assert_eq!(origins(&all), ["a 10.244.1.0/24 192.0.2.1 Kubernetes"]);
+        assert!(all.1.iter().all(|it| it.node == "liar"), "{:?}", all.1);
+    }
+}

@@ -1,0 +1,126 @@
+//! Checks that a backdated claim does not displace one that the cluster saw first, and that all
+//! nodes agree after a partition.
+
+use viaduct_gossip::{Dispute, GossipMessage};
+
+use crate::claims::{PREFIX, assert_owner, run_asserting_owner};
+use crate::net::{Faults, SimNetwork};
+use crate::{secs, seeds};
+
+const SEEDS: u64 = 20;
+
+/// Starts the first `count` nodes of 8, and lets their bootstrap period end.
+fn settled(count: usize, seed: u64) -> SimNetwork {
+    let mut net = SimNetwork::new(8, 900 + seed, Faults::default());
+    for node in 0..count {
+        net.start(node, 0);
+    }
+    net.run(secs(20));
+    net
+}
+
+fn restart(net: &mut SimNetwork, nodes: &[usize]) {
+    for &node in nodes {
+        net.kill(node);
+        net.start(node, 0);
+        net.run(secs(10));
+    }
+}
+
+/// The claimant is a member or a new node, and its name sorts before or after the holder's. It
+/// backdates its claim at once, or after a first honest one.
+#[test]
+fn a_backdated_claim_takes_nothing() {
+    for seed in 0..seeds(SEEDS) {
+        for (holder, claimant) in [(1, 3), (3, 1), (2, 4)] {
+            for is_honest_at_first in [false, true] {
+                let mut net = settled(4, seed);
+                net.faults.loss = 20;
+                net.claim(holder, PREFIX);
+                net.run(secs(100));
+                let of = [(holder, PREFIX), (claimant, PREFIX)];
+                let others: Vec<_> = (0..4).filter(|it| *it != claimant).collect();
+                if claimant == 4 {
+                    net.start(4, 0);
+                    net.run(secs(1));
+                }
+                if is_honest_at_first {
+                    net.claim(claimant, PREFIX);
+                    run_asserting_owner(&mut net, 40, &others, &of, holder);
+                }
+                net.claim_since(claimant, PREFIX, net.time_of_day() - 3600);
+                run_asserting_owner(&mut net, 60, &others, &of, holder);
+                // The claimant has yielded, so a node without a history agrees.
+                restart(&mut net, &[holder, claimant]);
+                net.start(5, 0);
+                net.run(secs(40));
+                assert_owner(&net, &[0, 1, 2, 3, 5], &of, holder, "later");
+            }
+        }
+    }
+}
+
+/// The liar never yields, because the notices do not reach its engine.
+#[test]
+fn witnesses_remember_a_liar_across_restarts() {
+    let (holder, liar, honest) = (2, 4, [0, 1, 2, 3]);
+    for seed in 0..seeds(SEEDS) {
+        let mut net = settled(5, seed);
+        net.claim(holder, PREFIX);
+        net.run(secs(100));
+        net.ignores_disputes = Some(liar);
+        net.claim_since(liar, PREFIX, 1);
+        let of = [(holder, PREFIX), (liar, PREFIX)];
+        run_asserting_owner(&mut net, 60, &honest, &of, holder);
+        restart(&mut net, &honest);
+        // Neither a second count of the witnesses nor one against the holder moves the prefix.
+        for (claimant, first) in [(liar, holder), (holder, liar)] {
+            let notice = GossipMessage::Backdated(Dispute {
+                claimant: format!("node-{claimant}"),
+                holder: format!("node-{first}"),
+            });
+            net.inject(liar, holder, &notice);
+        }
+        run_asserting_owner(&mut net, 60, &honest, &of, holder);
+        let lie = net.snapshot(0, liar).record;
+        assert!(lie.networks()[0].prefixes.iter().all(|it| it.since == 1));
+    }
+}
+
+/// The clock is so little behind that the holder's claim does not seem to lie in the future.
+#[test]
+fn a_slightly_slow_clock_takes_nothing() {
+    for seed in 0..seeds(SEEDS) {
+        let mut net = settled(4, seed);
+        net.claim(1, PREFIX);
+        net.run(secs(100));
+        net.set_day_zero(4, net.time_of_day() - net.now.as_secs() - 105);
+        net.claim(4, PREFIX);
+        net.start(4, 0);
+        let of = [(1, PREFIX), (4, PREFIX)];
+        run_asserting_owner(&mut net, 60, &[0, 1, 2, 3], &of, 1);
+        assert_owner(&net, &[4], &of, 1, "on the claimant");
+    }
+}
+
+/// Node 0 makes the older claim. Each side of the partition sees its own node's claim first.
+#[test]
+fn all_nodes_agree_after_a_partition() {
+    for seed in 0..seeds(SEEDS) {
+        for (older_side, owner) in [(1, 5), (2, 5), (3, 0), (4, 0), (5, 0)] {
+            let mut net = settled(6, seed);
+            net.sides[..older_side].fill(1);
+            net.claim(0, PREFIX);
+            net.run(secs(5));
+            net.claim(5, PREFIX);
+            net.run(secs(15));
+            net.sides.fill(0);
+            net.run(secs(90));
+            net.start(6, 0);
+            net.run(secs(40));
+            let what = format!("{older_side} of 6, seed {seed}");
+            let of = [(0, PREFIX), (5, PREFIX)];
+            assert_owner(&net, &[0, 1, 2, 3, 4, 5, 6], &of, owner, &what);
+        }
+    }
+}

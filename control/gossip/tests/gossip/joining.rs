@@ -1,0 +1,75 @@
+//! Checks what a starting node knows when it stops waiting for its peers' records.
+
+use crate::claims::{PREFIX, assert_owner, run_asserting_owner};
+use crate::net::{Faults, SimNetwork};
+use crate::{secs, seeds};
+
+const DAY: u64 = 86_400;
+
+/// The new node's clock is right, or so far behind that its claim seems older.
+#[test]
+fn a_new_node_knows_the_holder_of_its_prefix_when_it_has_joined() {
+    for seed in 0..seeds(20) {
+        for behind in [0, DAY] {
+            let mut net = SimNetwork::new(21, 800 + seed, Faults::default());
+            net.claim(7, PREFIX);
+            for node in 0..20 {
+                net.start(node, 0);
+            }
+            net.run(secs(20));
+            net.set_day_zero(20, net.time_of_day() - net.now.as_secs() - behind);
+            net.claim(20, PREFIX);
+            net.sides[20] = 1;
+            net.start(20, 0);
+            net.run(secs(5));
+            assert!(net.is_joining(20));
+            net.sides[20] = 0;
+            assert!(net.run_until(net.now + secs(4), |net| !net.is_joining(20)));
+            assert_owner(&net, &[20], &[(7, PREFIX), (20, PREFIX)], 7, "at once");
+        }
+    }
+}
+
+/// The node's cache is older than the holder's claim.
+#[test]
+fn a_restarted_node_knows_the_holder_of_its_new_prefix_when_it_has_joined() {
+    let mut net = crate::cluster(4, 3, Faults::default());
+    net.run(secs(10));
+    net.kill(3);
+    net.claim(1, PREFIX);
+    net.run(secs(20));
+    net.claim(3, PREFIX);
+    net.start(3, 0);
+    assert!(net.run_until(net.now + secs(4), |net| !net.is_joining(3)));
+    let of = [(1, PREFIX), (3, PREFIX)];
+    run_asserting_owner(&mut net, 60, &[0, 1, 2, 3], &of, 1);
+}
+
+#[test]
+fn a_node_without_a_live_peer_stops_waiting() {
+    let mut net = SimNetwork::new(2, 1, Faults::default());
+    net.start(0, 1);
+    assert!(net.run_until(secs(11), |net| !net.is_joining(0)));
+}
+
+/// The observer's clock is at 1970. Its peer restarts with its own key, and then with a new one.
+#[test]
+fn a_slow_clock_rejects_no_restarted_peer() {
+    for has_new_key in [false, true] {
+        let mut net = SimNetwork::new(2, 2, Faults::default());
+        net.set_day_zero(0, DAY);
+        for node in 0..2 {
+            net.set_ca(node, 1);
+            net.start(node, 0);
+        }
+        net.run(secs(10));
+        net.kill(1);
+        net.advance_incarnation(1);
+        if has_new_key {
+            net.replace_key(1);
+        }
+        net.start(1, 0);
+        net.run(secs(10));
+        assert!(net.agree() && net.snapshot(0, 1).answers && !net.is_excluded(1));
+    }
+}
