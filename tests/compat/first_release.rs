@@ -13,7 +13,7 @@ use viaduct_gossip::{
     update_claim_timestamps,
 };
 
-use crate::common::{AgentSetup, Node, Pod, TestAgent, Testbed, run_ok, wait_for, write_key};
+use crate::common::{AgentSetup, Node, Pod, TestAgent, Testbed, wait_for, write_key};
 
 fn fixture(name: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -60,12 +60,13 @@ fn install_state(directory: &Path) -> PathBuf {
 }
 
 /// Returns the `[gossip]` table of an example configuration, with its file paths changed to point
-/// into the testbed.
+/// into the testbed, and its peers to today's default port.
 fn gossip_table(bed: &Testbed, example: &str) -> String {
     let example = text(&format!("config/{example}.toml"));
     let (_, rest) = example.split_once("\n[gossip]\n").expect("[gossip]");
     let (keys, _) = rest.split_once("\n[").expect("another table");
     let directory = bed.directory.path().to_str().expect("a path");
+    let keys = keys.replace(":7946", ":7950");
     format!("[gossip]\n{keys}\n").replace("/run/viaduct-demo", directory)
 }
 
@@ -120,7 +121,6 @@ fn stored_records_load_completely_and_are_verified() {
         let gossip = Gossip::start(GossipOptions {
             node: "demo-a".to_owned(),
             port: 7950,
-            port_is_default: true,
             cluster: "demo".to_owned(),
             key_file: directory.path().join("gossip.key"),
             state: state.clone(),
@@ -172,21 +172,6 @@ fn routes_to_an_old_node_stay_until_it_is_upgraded() {
     a.stop();
     a.start();
     wait_for("the stored routes", || a.resolved_prefixes().len() == 97);
-    let reason =
-        |a: &TestAgent| row(&a.query("peers"), "peers", "node", "demo-b")["reason"].clone();
-    assert_eq!(reason(&a), "speaks gossip protocol version 1");
-
-    // demo-d has no record here. Only its datagram to the old port names it.
-    let hello = bed.directory.path().join("hello");
-    fs::write(&hello, binary("hello")).expect("written");
-    let source = format!("OPEN:{}", hello.display());
-    wait_for("both old nodes to be named", || {
-        let mut socat = nodes[2].namespace.command("socat");
-        run_ok(socat.args(["-u", &source, "UDP4-SENDTO:192.0.2.1:7946,sourceport=7946"]));
-        let problems = a.query("peers")["problems"].to_string();
-        problems.contains("demo-b (192.0.2.2), demo-d (192.0.2.4)")
-    });
-
     let b = start(
         &bed,
         &nodes[1],
@@ -196,7 +181,6 @@ fn routes_to_an_old_node_stay_until_it_is_upgraded() {
     );
     a.await_routes(&[2]);
     b.await_routes(&[1]);
-    assert_eq!(reason(&a), Value::Null);
     for agent in [&a, &b] {
         assert_eq!(agent.query("peers")["rejected_records"], json!({}));
     }
@@ -220,12 +204,10 @@ fn old_configuration_forms_cluster_and_totals_count_every_packet() {
     write_key(&bed.directory.path().join("gossip.key"), &"1f".repeat(32));
     let table = gossip_table(&bed, "node-a");
     let a = start(&bed, &nodes[0], &[&web], "demo-a", &table);
-    // The seed has no peers, so it does not listen on the port that demo-a names.
     let seed = table.replace("peers = ", "# peers = ");
     let b = start(&bed, &nodes[1], &[&far], "demo-b", &seed);
     a.await_routes(&[2]);
     b.await_routes(&[1]);
-    assert_eq!(nodes[1].namespace.run("ss -Hlun sport = 7946"), "");
 
     wait_for("the pods to talk", || {
         web.namespace.ping(&far.v4(), 1, 56) == 1

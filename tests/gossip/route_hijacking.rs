@@ -94,7 +94,6 @@ fn the_liar() {
     let gossip = Gossip::start(GossipOptions {
         node: text("node"),
         port: 7950,
-        port_is_default: true,
         cluster: CLUSTER.0.to_owned(),
         key_file: text("key_file").into(),
         state: text("state").into(),

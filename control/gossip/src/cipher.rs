@@ -148,12 +148,6 @@ impl ReplayWindow {
     }
 }
 
-/// Returns whether a datagram has the header of the older, incompatible version 1 of the gossip
-/// protocol.
-pub(super) fn is_v1(datagram: &[u8]) -> bool {
-    datagram.len() >= OVERHEAD && datagram[0] == 1
-}
-
 /// Splits a header into key ID, session and counter.
 fn parse_header(header: &[u8; HEADER_LEN]) -> (KeyId, SessionId, u64) {
     let (mut id, mut session, mut counter) = (KeyId::default(), [0; 16], [0; 8]);
@@ -269,16 +263,6 @@ impl DatagramCipher {
         } else {
             Err(DatagramError::Replayed)
         }
-    }
-
-    /// Decrypts, in place, a datagram that uses the obsolete version 1 of the gossip protocol. This
-    /// function does not detect replays, so use the plaintext for diagnostics only.
-    pub(super) fn decrypt_v1<'a>(&self, datagram: &'a mut [u8]) -> Option<&'a [u8]> {
-        let (header, sealed) = datagram.split_first_chunk_mut::<HEADER_LEN>()?;
-        let (id, session, counter) = parse_header(header);
-        let cipher = self.ring.session_key(self.ring.get(id)?, &session);
-        let plaintext = cipher.open_in_place(nonce(counter), Aad::from(&*header), sealed);
-        Some(&*plaintext.ok()?)
     }
 
     fn window(&mut self, id: KeyId, session: SessionId) -> &mut ReplayWindow {

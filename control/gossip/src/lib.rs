@@ -40,7 +40,7 @@ pub use datagram_error::DatagramError;
 pub use departure::Departure;
 pub use engine::{
     Announcement, Engine, EngineOptions, ForgetError, GossipEvent, Membership, NodeSnapshot,
-    OneWayPeer, OutdatedNode, OwnRejections, RejectedRecord, SwimTimings,
+    OneWayPeer, OwnRejections, RejectedRecord, SwimTimings,
 };
 pub use identity::{
     IdentityError, NodeIdentity, load_key, load_or_create_node_key, raise_claim_timestamps, random,

@@ -6,18 +6,15 @@ The output is deterministic. Needs the `cryptography` package.
 """
 
 import hashlib
-import hmac
 import ipaddress
 import textwrap
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 OUT = Path(__file__).resolve().parent.parent / "a9f2b56"
 CLUSTER = b"demo"
 TIME = 1_700_000_000
-CLUSTER_KEY = b"\x1f" * 32
 CA_SEED, B_SEED, C_SEED = (bytes([n]) * 32 for n in (1, 2, 3))
 B_PREFIXES = ["10.244.2.0/24", "fd00:10:244:2::/64"]
 # Enough for a record over 1,100 bytes, the limit of later releases.
@@ -99,18 +96,6 @@ def records(b_cert: bytes) -> bytes:
     return b"viaduct records1" + hashlib.sha256(body).digest() + body
 
 
-def hello() -> bytes:
-    """Encodes `Message::Hello` of wire.rs from demo-d, in a datagram of seal.rs."""
-    secret = hmac.digest(b"viaduct gossip", CLUSTER_KEY, "sha256")
-    session = b"\4" * 16
-    key_id = hmac.digest(secret, b"id" + CLUSTER + b"\1", "sha256")[:4]
-    key = hmac.digest(secret, b"session" + session + CLUSTER + b"\1", "sha256")
-    header = b"\1" + key_id + session + bytes(8)
-    member = blob(b"demo-d") + address("192.0.2.4") + varint(7946)
-    member += varint(TIME) + varint(7) + varint(0)
-    return header + ChaCha20Poly1305(key).encrypt(bytes(12), b"\0" + member, header)
-
-
 def write_hex(name: str, data: bytes) -> None:
     """Writes a binary fixture."""
     (OUT / f"{name}.hex").write_text(textwrap.fill(data.hex(), 100) + "\n")
@@ -123,7 +108,6 @@ def main() -> None:
     pkcs8 = bytes.fromhex("3051020101300506032b657004220420") + B_SEED
     write_hex("demo-b.key", pkcs8 + bytes.fromhex("812100") + public(B_SEED))
     write_hex("demo-a.records", records(b_cert))
-    write_hex("hello", hello())
     write_hex("authority.pub", public(CA_SEED))
     (OUT / "demo-b.cert").write_text(b_cert.hex() + "\n")
     (OUT / "demo-b.incarnation").write_text(f"{TIME}\n")

@@ -41,7 +41,6 @@ pub(crate) fn start(
     let started = Gossip::start(GossipOptions {
         node: config.node.name.clone(),
         port: gossip.port,
-        port_is_default: gossip.port_is_default,
         cluster: gossip.cluster.clone(),
         key_file: gossip.key_file.clone(),
         state: gossip.state.clone(),

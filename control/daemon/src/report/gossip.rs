@@ -1,14 +1,12 @@
 //! Reports the nodes known through gossip, and the problems between them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use viaduct_api::peers::{
-    ConfiguredPeer, OutdatedPeer, Peer, PeerDetails, PeerSource, PeerState, Peers,
-};
+use viaduct_api::peers::{ConfiguredPeer, Peer, PeerDetails, PeerSource, PeerState, Peers};
 use viaduct_gossip::{
-    DatagramError, GossipNodeState, GossipStatus, OutdatedNode, PeerStatus, RecordContent,
-    RejectedRecordStatus, StoreError, TrustError,
+    DatagramError, GossipNodeState, GossipStatus, PeerStatus, RecordContent, RejectedRecordStatus,
+    StoreError, TrustError,
 };
 
 use super::routes::rejection;
@@ -18,11 +16,6 @@ use crate::state::merge::MergeResult;
 /// How long a configured gossip peer can go without responding before a problem is reported.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of outdated nodes that a problem report lists by name. A node is outdated if
-/// it runs an old version.
-const MAX_NAMED: usize = 20;
-const OLD_VERSION: &str = "speaks gossip protocol version 1";
-
 /// Builds the reply to `viaduct peers`: all known nodes, and the announcements that were rejected.
 /// `has_configured_peers` tells whether the configuration lists peers.
 pub(crate) fn peers(
@@ -31,14 +24,6 @@ pub(crate) fn peers(
     has_configured_peers: bool,
 ) -> Peers {
     let now = Instant::now();
-    let outdated = status.outdated.iter();
-    let old_names: BTreeSet<_> = outdated.clone().filter_map(|it| it.node.as_ref()).collect();
-    let outdated: Vec<_> = outdated
-        .map(|it| OutdatedPeer {
-            node: it.node.clone(),
-            address: it.address.to_string(),
-        })
-        .collect();
     let peer = |node: &GossipNodeState| {
         let record = &node.record;
         let (address, prefixes) = match &record.content {
@@ -70,9 +55,7 @@ pub(crate) fn peers(
             details: Some(PeerDetails::Gossip {
                 incarnation: record.version.incarnation,
                 change: record.version.change,
-                reason: old_names
-                    .contains(&record.name)
-                    .then(|| OLD_VERSION.to_owned()),
+                reason: None,
             }),
         }
     };
@@ -99,7 +82,7 @@ pub(crate) fn peers(
         rejected_datagrams,
         rejected_records,
         meanings,
-        outdated: Some(outdated),
+        outdated: Some(Vec::new()),
         yielded_to: status.yielded.as_ref().map(|it| it.address.to_string()),
     }
 }
@@ -195,7 +178,6 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
         .collect();
     all.extend(wrong_cluster_key(status));
     all.extend(own_record_problem(status));
-    all.extend(old_version(&status.outdated));
     let silent = status.configured.iter().filter(|_| has_configured_peers);
     all.extend(silent.filter_map(|peer| never_answered(status, peer)));
     for one_way_peer in &status.one_way {
@@ -235,33 +217,6 @@ fn wrong_cluster_key(status: &GossipStatus) -> Option<NodeProblem> {
     let text = format!("this node has no peer: {first} uses another cluster key or cluster name");
     let fix = "copy the other nodes' `key_file` and `cluster` in [gossip], and restart the agent";
     Some(NodeProblem::serious(
-        Subject::Gossip,
-        text,
-        Some(fix.to_owned()),
-    ))
-}
-
-/// Reports the nodes that run an old version, and must be upgraded before they can exchange routes
-/// with this node.
-fn old_version(nodes: &[OutdatedNode]) -> Option<NodeProblem> {
-    if nodes.is_empty() {
-        return None;
-    }
-    let name = |it: &OutdatedNode| match &it.node {
-        Some(node) => format!("{node} ({})", it.address.ip()),
-        None => it.address.ip().to_string(),
-    };
-    let mut names: Vec<_> = nodes.iter().take(MAX_NAMED).map(name).collect();
-    if nodes.len() > MAX_NAMED {
-        names.push(format!("and {} more", nodes.len() - MAX_NAMED));
-    }
-    let text = format!(
-        "nodes that speak the old gossip protocol version 1 exchange no updates with this one, \
-         and keep only their stored routes: {}",
-        names.join(", ")
-    );
-    let fix = "upgrade these nodes, or run `viaduct forget NODE` for one that is gone";
-    Some(NodeProblem::minor(
         Subject::Gossip,
         text,
         Some(fix.to_owned()),
@@ -348,8 +303,7 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
         .iter()
         .any(|m| peer.addresses.contains(&m.address));
     let own = peer.addresses.contains(&status.me.address);
-    let outdated = (status.outdated.iter()).any(|it| peer.addresses.contains(&it.address));
-    if peer.heard.is_some() || answers || own || outdated || waited < PEER_TIMEOUT {
+    if peer.heard.is_some() || answers || own || waited < PEER_TIMEOUT {
         return None;
     }
     let error = peer.error.as_ref().map(|error| format!(" ({error})"));

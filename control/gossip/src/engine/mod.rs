@@ -20,7 +20,6 @@ mod inbound;
 mod isolation;
 mod joining;
 mod liveness;
-mod outdated;
 mod own_claims;
 mod own_record;
 mod parts;
@@ -53,8 +52,6 @@ use self::dissemination::{PUSH_INTERVAL, QueuedPush};
 use self::fragmentation::RecordTransfers;
 use self::joining::Joining;
 use self::liveness::Liveness;
-pub use self::outdated::OutdatedNode;
-use self::outdated::V1Senders;
 use self::own_claims::OwnClaims;
 pub use self::own_record::ForgetError;
 use self::own_record::{ConflictingRecord, NameState, OwnRecord, Presence};
@@ -64,7 +61,7 @@ use self::seeds::Seeds;
 pub use self::swim::Membership;
 use self::timers::{EngineTimer, TimerQueue};
 use crate::certificate::Certificate;
-use crate::cipher::{DatagramCipher, is_v1};
+use crate::cipher::DatagramCipher;
 use crate::claims::{ClaimHistory, ObservationTime};
 use crate::datagram_error::DatagramError;
 use crate::record::SignedRecord;
@@ -104,7 +101,6 @@ pub struct Engine {
     transfers: RecordTransfers,
     pub(crate) diagnostics: PeerDiagnostics,
     acceptance: Acceptance,
-    v1_senders: V1Senders,
     /// The times at which this node first saw the other nodes' prefix claims (prefixes advertised
     /// as a node's own).
     claim_history: ClaimHistory,
@@ -170,7 +166,6 @@ impl Engine {
             transfers: RecordTransfers::default(),
             diagnostics: PeerDiagnostics::default(),
             acceptance: Acceptance::default(),
-            v1_senders: V1Senders::default(),
             claim_history: ClaimHistory::default(),
             own_claims: OwnClaims::default(),
             tallies: BTreeMap::new(),
@@ -295,13 +290,8 @@ impl Engine {
 
     /// Decrypts a received datagram in place and handles its message.
     pub fn handle_datagram(&mut self, from: SocketAddr, datagram: &mut [u8], now: Duration) {
-        if is_v1(datagram) {
-            let plaintext = self.channel.cipher().decrypt_v1(datagram);
-            self.v1_senders.insert(from, plaintext, now);
-        }
         let opened = self.channel.decrypt(datagram, now);
         if opened.is_ok() {
-            self.v1_senders.remove(from);
             self.seeds.note_datagram(from, now);
         }
         let message = opened.and_then(GossipMessage::from_bytes);

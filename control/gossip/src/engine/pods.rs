@@ -49,7 +49,7 @@ impl Engine {
     }
 
     /// Returns whether the member at address `at` accepts the records that list pods. Members that
-    /// run older releases do not.
+    /// learn pods from an API server do not.
     pub(super) fn accepts_pod_records(&self, at: SocketAddr) -> bool {
         let member = self.membership.members().find(|it| it.address == at);
         let head = member.and_then(|member| self.store.head(&member.name));

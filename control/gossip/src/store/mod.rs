@@ -135,7 +135,7 @@ impl ValidatedRecord {
 pub enum TableKind {
     /// The signed records of nodes' addresses and prefixes.
     Nodes,
-    /// The records that list nodes' pods. Older releases do not accept these records.
+    /// The records that list nodes' pods. Only nodes that advertise pods accept them.
     Pods,
 }
 

@@ -11,7 +11,7 @@ use super::GossipError;
 use super::peers::PeerStatus;
 use crate::certificate::Certificate;
 use crate::datagram_error::DatagramError;
-use crate::engine::{Announcement, ForgetError, OutdatedNode, OwnRejections};
+use crate::engine::{Announcement, ForgetError, OwnRejections};
 use crate::keys::{ClusterKeyStatus, KeyChange, KeyError};
 use crate::node::GossipNodes;
 use crate::pods::{PodGroup, PodsByNode};
@@ -50,8 +50,6 @@ pub struct GossipStatus {
     /// The names of the members whose record has not arrived, each with the time at which SWIM
     /// reported the member as up.
     pub unrecorded: Vec<(String, Instant)>,
-    /// Nodes that speak the obsolete version 1 of the gossip protocol.
-    pub outdated: Vec<OutdatedNode>,
     /// The other node that uses the same name as this node. It is set only if this node has given
     /// up the name to that other node.
     pub yielded: Option<Member>,

@@ -3,13 +3,11 @@
 //!
 //! Binding sets the source address of outgoing datagrams, so source-based routing applies to them.
 
-use std::future::poll_fn;
+use std::future::pending;
 use std::io;
 use std::net::{SocketAddr, UdpSocket as StdSocket};
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 use tracing::{info, warn};
 
@@ -24,9 +22,6 @@ pub(super) struct GossipSocket {
     /// A duplicate of `socket` that is used to send without delay. Sending on the tokio socket
     /// would first wait for a readiness event.
     sender: Option<StdSocket>,
-    /// An additional address that is used only for receiving, and the socket bound to it. The
-    /// socket is `None` if the port was in use.
-    second: Option<(SocketAddr, Option<UdpSocket>)>,
     retry_at: Instant,
     backoff: Duration,
     problem: Option<String>,
@@ -39,37 +34,20 @@ impl GossipSocket {
             address: None,
             socket: None,
             sender: None,
-            second: None,
             retry_at: Instant::now(),
             backoff: BACKOFF.0,
             problem: Some("gossip is waiting for an underlay address".to_owned()),
         }
     }
 
-    /// Listens on `at`, and also on `second_port` of the same IP if that port is free. A failed
-    /// bind of the second port is not retried. Another program owns the port in that case, and a
-    /// retry could take the port while that program is restarting.
-    pub(super) fn listen(&mut self, at: SocketAddr, second_port: Option<u16>) {
+    /// Listens on `at`.
+    pub(super) fn listen(&mut self, at: SocketAddr) {
         if self.address != Some(at) {
             self.address = Some(at);
             (self.socket, self.sender) = (None, None);
             self.backoff = BACKOFF.0;
             self.bind();
         }
-        let second = second_port.filter(|_| self.socket.is_some());
-        let second = second.map(|port| SocketAddr::new(at.ip(), port));
-        if self.second_address() != second {
-            self.second = second.map(|address| (address, bind_if_free(address)));
-        }
-    }
-
-    fn second_address(&self) -> Option<SocketAddr> {
-        self.second.as_ref().map(|(address, _)| *address)
-    }
-
-    fn sockets(&self) -> impl Iterator<Item = &UdpSocket> {
-        let second = self.second.as_ref().and_then(|(_, it)| it.as_ref());
-        self.socket.iter().chain(second)
     }
 
     /// Returns the reason why the socket is not bound, with advice for the operator.
@@ -115,19 +93,12 @@ impl GossipSocket {
         }
     }
 
-    /// Receives the next datagram on the main gossip port or the optional second port. The future
-    /// never completes while no socket is bound.
+    /// Receives the next datagram. The future never completes while no socket is bound.
     pub(super) async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        poll_fn(|context| {
-            let mut buffer = ReadBuf::new(buffer);
-            for socket in self.sockets() {
-                if let Poll::Ready(from) = socket.poll_recv_from(context, &mut buffer) {
-                    return Poll::Ready(from.map(|from| (buffer.filled().len(), from)));
-                }
-            }
-            Poll::Pending
-        })
-        .await
+        match &self.socket {
+            Some(socket) => socket.recv_from(buffer).await,
+            None => pending().await,
+        }
     }
 
     pub(super) fn try_recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
@@ -137,10 +108,6 @@ impl GossipSocket {
 
     /// Sends a datagram. Drops it silently if the socket is unbound or would block.
     pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        // A `peers` list that all nodes share names this node too.
-        if self.second_address() == Some(to) {
-            return Ok(());
-        }
         match self
             .sender
             .as_ref()
@@ -150,22 +117,6 @@ impl GossipSocket {
             _ => Ok(()),
         }
     }
-}
-
-fn bind_if_free(address: SocketAddr) -> Option<UdpSocket> {
-    let bound = StdSocket::bind(address).and_then(|socket| {
-        socket.set_nonblocking(true)?;
-        UdpSocket::from_std(socket)
-    });
-    match &bound {
-        Ok(_) => {
-            info!(%address, "gossip also listens on the port that its peers are configured with");
-        }
-        Err(error) => {
-            info!(%address, %error, "gossip cannot also listen on this port, and continues without it");
-        }
-    }
-    bound.ok()
 }
 
 fn describe_bind_error(at: SocketAddr, error: &io::Error) -> String {
@@ -192,7 +143,7 @@ mod tests {
         let other = StdSocket::bind("127.0.0.1:0").expect("a free port");
         let at = other.local_addr().expect("bound");
         let mut listener = GossipSocket::new();
-        listener.listen(at, None);
+        listener.listen(at);
         let problem = listener.problem().expect("it is taken").to_owned();
         assert!(
             problem.contains(&format!("UDP port {}", at.port())),
@@ -214,30 +165,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_second_port_is_used_only_if_free() {
-        // A loopback address of its own, so that no other test takes the released port.
-        let owner = StdSocket::bind("127.79.46.1:0").expect("a free port");
-        let second = owner.local_addr().expect("bound");
-        let first = SocketAddr::new(second.ip(), 0);
-        let mut listener = GossipSocket::new();
-        listener.listen(first, Some(second.port()));
-        assert_eq!((listener.problem(), listener.sockets().count()), (None, 1));
-        drop(owner);
-        listener.listen(first, None);
-        listener.listen(first, Some(second.port()));
-        listener.send(b"to itself", second).expect("skipped");
-        let peer = StdSocket::bind("127.0.0.1:0").expect("a free port");
-        peer.send_to(b"from a peer", second).expect("sent");
-        let mut buffer = [0; 16];
-        let (len, _) = listener.recv_from(&mut buffer).await.expect("received");
-        assert_eq!(&buffer[..len], b"from a peer");
-    }
-
-    #[tokio::test]
     async fn missing_address_is_reported() {
         let mut listener = GossipSocket::new();
         assert!(listener.problem().is_some() && listener.retry_at().is_none());
-        listener.listen("192.0.2.77:7950".parse().expect("one"), None);
+        listener.listen("192.0.2.77:7950".parse().expect("one"));
         let problem = listener.problem().expect("not this machine's");
         assert!(problem.contains("does not have the address"), "{problem}");
     }

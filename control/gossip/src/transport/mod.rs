@@ -24,8 +24,8 @@ pub use self::handle::{GossipHandle, GossipStatus, OneWayStatus, RejectedRecordS
 use self::key_mismatch::KeyMismatches;
 use self::listener::GossipSocket;
 use self::log_limiter::SourceLogLimiter;
+use self::peers::ConfiguredPeers;
 pub use self::peers::PeerStatus;
-use self::peers::{ConfiguredPeers, V1_PORT};
 
 use crate::certificate::Certificate;
 use crate::cipher::MAX_DATAGRAM;
@@ -63,9 +63,6 @@ pub struct GossipOptions {
     pub node: String,
     /// The UDP port to listen on.
     pub port: u16,
-    /// Whether the configuration omits the gossip port. If so, the node listens on port 7946 in
-    /// addition to the default port, for as long as any peer is configured with port 7946.
-    pub port_is_default: bool,
     /// The cluster's name.
     pub cluster: String,
     /// The path of the cluster key file.
@@ -104,7 +101,6 @@ pub struct Gossip {
     cluster: String,
     key_file: KeyFile,
     listener: GossipSocket,
-    port_is_default: bool,
     /// The instant that corresponds to zero in engine time.
     start: Instant,
     peers: ConfiguredPeers,
@@ -181,9 +177,8 @@ impl Gossip {
             cluster,
             key_file,
             listener: GossipSocket::new(),
-            port_is_default: options.port_is_default,
             start: Instant::now(),
-            peers: ConfiguredPeers::new(options.peers, options.port),
+            peers: ConfiguredPeers::new(options.peers),
             cache_path,
             state_dir: options.state,
             departure,
@@ -422,7 +417,6 @@ impl Gossip {
                 })
                 .collect(),
             unrecorded: unrecorded.map(|(node, since)| (node, at(since))).collect(),
-            outdated: self.engine.outdated(now),
             me: self.engine.member().clone(),
             members: self.engine.membership.members().cloned().collect(),
             nodes: self.nodes.borrow().clone(),
@@ -438,8 +432,7 @@ impl Gossip {
     fn flush(&mut self) {
         let at = self.engine.member().address;
         if !at.ip().is_unspecified() {
-            let v1_port = self.port_is_default && self.peers.has_port(V1_PORT);
-            self.listener.listen(at, v1_port.then_some(V1_PORT));
+            self.listener.listen(at);
         }
         for (to, datagram) in self.engine.take_datagrams() {
             // A datagram that would block is dropped, like any lost packet.

@@ -6,12 +6,6 @@ use std::time::Instant;
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 
-/// The default gossip port of the older Viaduct release at git commit a9f2b56. Configurations
-/// written for that release specify this port in `peers`.
-pub(super) const V1_PORT: u16 = 7946;
-/// The default gossip port of the Viaduct releases after git commit a9f2b56.
-const V2_PORT: u16 = 7950;
-
 /// The status of a configured peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
@@ -31,39 +25,18 @@ pub struct PeerStatus {
 
 type LookupResult = Result<Vec<SocketAddr>, String>;
 
-/// Returns the socket addresses at which to probe a peer that has the IPs `ips` and is configured
-/// with `port`.
-///
-/// A configuration for release a9f2b56 assumes the default port 7946: in a peer that has moved to
-/// 7950 since, or in a peer without a port beside `port = 7946`. Such a peer is probed on both.
-fn candidates(ips: impl IntoIterator<Item = IpAddr>, port: u16, own_port: u16) -> Vec<SocketAddr> {
-    let other = match (port, own_port) {
-        (V1_PORT, _) => Some(V2_PORT),
-        (V2_PORT, V1_PORT) => Some(V1_PORT),
-        _ => None,
-    };
-    let ports = [Some(port), other].into_iter().flatten();
-    ips.into_iter()
-        .flat_map(|ip| ports.clone().map(move |port| SocketAddr::new(ip, port)))
-        .collect()
-}
-
 /// The configured peers and their pending DNS lookups.
 #[derive(Default)]
 pub(super) struct ConfiguredPeers {
     list: Vec<PeerStatus>,
-    own_port: u16,
     /// The DNS lookups in progress. Each lookup runs on its own blocking thread, so a slow lookup
     /// does not delay the others.
     lookups: JoinSet<(String, u16, LookupResult)>,
 }
 
 impl ConfiguredPeers {
-    pub(super) fn new(peers: Vec<(String, u16)>, own_port: u16) -> Self {
-        let mut all = Self {
-            own_port,
-            ..Self::default()
-        };
+    pub(super) fn new(peers: Vec<(String, u16)>) -> Self {
+        let mut all = Self::default();
         all.set(peers);
         all
     }
@@ -75,7 +48,7 @@ impl ConfiguredPeers {
             let known = before.iter().find(|p| p.host == host && p.port == port);
             let address = host.parse::<IpAddr>().ok();
             self.list.push(known.cloned().unwrap_or_else(|| PeerStatus {
-                addresses: candidates(address, port, self.own_port),
+                addresses: address.into_iter().map(|ip| (ip, port).into()).collect(),
                 host,
                 port,
                 since: Instant::now(),
@@ -119,8 +92,7 @@ impl ConfiguredPeers {
             if peer.host == host && peer.port == port {
                 match &found {
                     Ok(addresses) => {
-                        let ips = addresses.iter().map(SocketAddr::ip);
-                        peer.addresses = candidates(ips, port, self.own_port);
+                        peer.addresses.clone_from(addresses);
                         peer.error = None;
                     }
                     Err(error) => peer.error = Some(format!("cannot resolve its name: {error}")),
@@ -135,11 +107,6 @@ impl ConfiguredPeers {
             .iter()
             .flat_map(|p| p.addresses.iter().copied())
             .collect()
-    }
-
-    /// Returns whether a peer is configured with this port.
-    pub(super) fn has_port(&self, port: u16) -> bool {
-        self.list.iter().any(|peer| peer.port == port)
     }
 
     /// Returns whether any peer may be another node than the one at `own`.
@@ -181,21 +148,6 @@ impl ConfiguredPeers {
 mod tests {
     use super::*;
 
-    #[test]
-    fn peers_of_an_old_configuration_are_probed_on_both_default_ports() {
-        for (port, own_port, expected) in [
-            (7946, 7950, &[7946, 7950][..]),
-            (7946, 7946, &[7946, 7950][..]),
-            (7950, 7946, &[7950, 7946][..]),
-            (7950, 7950, &[7950][..]),
-            (9000, 7946, &[9000][..]),
-        ] {
-            let peers = ConfiguredPeers::new(vec![("192.0.2.2".to_owned(), port)], own_port);
-            let ports: Vec<_> = peers.addresses().iter().map(SocketAddr::port).collect();
-            assert_eq!(ports, expected, "peer at {port}, own port {own_port}");
-        }
-    }
-
     #[tokio::test]
     async fn hostnames_are_resolved_independently() {
         let list = |hosts: &[&str]| {
@@ -204,8 +156,7 @@ mod tests {
                 .map(|h| ((*h).to_owned(), 9))
                 .collect::<Vec<_>>()
         };
-        let mut peers =
-            ConfiguredPeers::new(list(&["127.0.0.1", "localhost", "nowhere.invalid"]), 9);
+        let mut peers = ConfiguredPeers::new(list(&["127.0.0.1", "localhost", "nowhere.invalid"]));
         let first: SocketAddr = ([127, 0, 0, 1], 9).into();
         assert_eq!(peers.addresses(), [first]);
         peers.start_lookups();
