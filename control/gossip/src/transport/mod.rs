@@ -1,24 +1,29 @@
 //! Runs the gossip engine with a real UDP socket and the system clocks, as a task on the agent's
 //! control thread.
 
+mod commands;
+mod events;
 mod handle;
 mod key_mismatch;
 mod listener;
 mod log_limiter;
 mod peers;
+mod persistence;
+mod publication;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
+use self::commands::warn_of_omitted_pods;
 use self::handle::GossipCommand;
 pub use self::handle::{GossipHandle, GossipStatus, OneWayStatus, RejectedRecordStatus};
 use self::key_mismatch::KeyMismatches;
@@ -26,20 +31,18 @@ use self::listener::GossipSocket;
 use self::log_limiter::SourceLogLimiter;
 use self::peers::ConfiguredPeers;
 pub use self::peers::PeerStatus;
+use self::persistence::{PERSIST_INTERVAL, restore};
 
 use crate::certificate::Certificate;
 use crate::cipher::MAX_DATAGRAM;
 use crate::datagram_error::DatagramError;
 use crate::departure::Departure;
-use crate::engine::{Announcement, Engine, EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
-use crate::identity::{
-    IdentityError, NodeIdentity, persist, raise_claim_timestamps, random, unix_seconds,
-};
-use crate::keys::{ClusterKeyStatus, KeyChange, KeyError, KeyFile};
-use crate::node::{GossipNodeState, GossipNodes};
+use crate::engine::{Announcement, Engine, EngineOptions, GossipEvent, SwimTimings};
+use crate::identity::{IdentityError, NodeIdentity, random, unix_seconds};
+use crate::keys::KeyFile;
+use crate::node::GossipNodes;
 use crate::pods::{PodGroup, PodsByNode};
 use crate::record::RecordError;
-use crate::record_cache;
 use crate::store::StoreError;
 use crate::trust::TrustPolicy;
 use crate::wire::Member;
@@ -49,10 +52,6 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between DNS retries while this node knows no other members and the hostname of a
 /// configured peer is unresolved.
 const RESOLVE_ALONE: Duration = Duration::from_secs(5);
-/// The delay between a change to the stored records and the write of the record cache file.
-const PERSIST_DELAY: Duration = Duration::from_secs(2);
-/// The interval at which an unchanged record cache is rewritten, so that it does not expire.
-const PERSIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of extra datagrams read per wakeup, so that a flood cannot starve the timers.
 const BATCH: usize = 64;
 
@@ -272,29 +271,6 @@ impl Gossip {
         self.engine.handle_timers(now);
     }
 
-    /// Writes the record cache on a blocking thread. Postpones the write if one is in progress.
-    fn persist_cache(&mut self) {
-        if self
-            .persist_task
-            .as_ref()
-            .is_some_and(|task| !task.is_finished())
-        {
-            self.persist_at = Instant::now() + PERSIST_DELAY;
-            return;
-        }
-        self.persist_at = Instant::now() + PERSIST_INTERVAL;
-        let Some(bytes) = record_cache::encode(&self.engine.to_cache(), unix_seconds()) else {
-            warn!("other nodes' records are too large to cache for the next start");
-            return;
-        };
-        let path = self.cache_path.clone();
-        self.persist_task = Some(tokio::task::spawn_blocking(move || {
-            if let Err(error) = persist(&path, &bytes) {
-                warn!("cannot cache other nodes' records for the next start: {error}");
-            }
-        }));
-    }
-
     fn receive(&mut self, received: io::Result<(usize, SocketAddr)>, buffer: &mut [u8]) {
         let (datagram, from) = match received {
             Ok((len, from)) => (&mut buffer[..len], from),
@@ -313,118 +289,6 @@ impl Gossip {
             let _ = self.listener.send(&notice, from);
         }
         self.engine.handle_datagram(from, datagram, now);
-    }
-
-    fn handle_command(&mut self, request: GossipCommand) {
-        match request {
-            GossipCommand::Status(reply) => {
-                let _ = reply.send(self.status());
-            }
-            GossipCommand::Forget(name, reply) => {
-                let now = self.now();
-                let _ = reply.send(self.engine.forget(&name, now));
-            }
-            GossipCommand::Peers(peers, reply) => {
-                // This also cancels the DNS lookups for the old list.
-                self.peers.set(peers);
-                self.engine.set_seeds(self.peers.addresses());
-                self.resolve_at = Instant::now();
-                let _ = reply.send(());
-            }
-            GossipCommand::Keys(change, reply) => {
-                let _ = reply.send(self.change_keys(&change));
-            }
-            GossipCommand::Announce(announcement, reply) => {
-                let now = self.now();
-                let _ = reply.send(self.engine.announce(announcement, now));
-            }
-            GossipCommand::SetPods(pods, reply) => {
-                let now = self.now();
-                let result = self.engine.set_pods(pods.as_deref(), now);
-                let _ = reply.send(result.map(warn_of_omitted_pods));
-            }
-            GossipCommand::Certificate(certificate, reply) => {
-                let now = self.now();
-                let _ = reply.send(self.engine.set_certificate(certificate, now));
-            }
-            GossipCommand::Leave(reply) => {
-                let _ = reply.send(self.leave());
-            }
-            GossipCommand::Join(reply) => {
-                let _ = reply.send(self.join());
-            }
-        }
-    }
-
-    fn leave(&mut self) -> Result<(), GossipError> {
-        self.departure.record()?;
-        warn!("this node leaves the cluster; `viaduct join` undoes that");
-        self.engine.leave(self.now());
-        self.flush();
-        Ok(())
-    }
-
-    fn join(&mut self) -> Result<(), GossipError> {
-        self.departure.erase()?;
-        Ok(self.engine.join(self.now())?)
-    }
-
-    fn change_keys(&mut self, change: &KeyChange) -> Result<Vec<ClusterKeyStatus>, KeyError> {
-        let changed = self.key_file.apply(change, &self.cluster)?;
-        if changed != self.key_file {
-            self.engine.channel.set_keys(changed.ring(&self.cluster));
-            self.key_file = changed;
-            info!(
-                keys = self.engine.channel.keys().count(),
-                "the cluster's keys were changed"
-            );
-        }
-        let now = self.now();
-        let keys = self.engine.channel.keys().enumerate();
-        let keys = keys.map(|(place, (id, heard))| ClusterKeyStatus {
-            id,
-            used: place == 0,
-            heard_s: heard.map(|at| now.saturating_sub(at).as_secs()),
-        });
-        Ok(keys.collect())
-    }
-
-    fn status(&self) -> GossipStatus {
-        let now = self.now();
-        let at = |at: Duration| self.start + at;
-        let one_way = self.engine.one_way_peers(now).into_iter();
-        let diagnostics = &self.engine.diagnostics;
-        let records = diagnostics.rejected_records(now).into_iter();
-        let unrecorded = diagnostics.members_without_record(now).into_iter();
-        GossipStatus {
-            problem: self.listener.problem().map(str::to_owned),
-            configured: (self.peers).status(|seed| self.engine.seeds.last_seen(seed).map(at)),
-            refused_records: records
-                .map(|record| RejectedRecordStatus {
-                    node: record.node,
-                    from: record.from,
-                    why: record.why,
-                    count: record.count,
-                })
-                .collect(),
-            refused_by: self.engine.own_rejections(now),
-            key_rejected_by: (self.key_mismatches).outranked_by(self.engine.standing(), now),
-            one_way: one_way
-                .map(|way| OneWayStatus {
-                    node: way.member.name,
-                    from: way.from,
-                    since: at(way.since),
-                })
-                .collect(),
-            unrecorded: unrecorded.map(|(node, since)| (node, at(since))).collect(),
-            me: self.engine.member().clone(),
-            members: self.engine.membership.members().cloned().collect(),
-            nodes: self.nodes.borrow().clone(),
-            refused: self.dropped_datagrams.clone(),
-            records_refused: self.rejected_records.clone(),
-            yielded: self.yielded.clone(),
-            has_left: self.engine.has_left(),
-        }
     }
 
     /// Binds the socket if needed, sends the queued datagrams, handles events and publishes
@@ -446,163 +310,7 @@ impl Gossip {
         }
         self.publish();
         if changed {
-            self.persist_at = self.persist_at.min(Instant::now() + PERSIST_DELAY);
-        }
-    }
-
-    /// Publishes the changed nodes and pods to the watch channels. The work done depends only on
-    /// the size of the changes, not on the size of the cluster.
-    fn publish(&mut self) {
-        self.publish_pods();
-        let now = self.now();
-        let changed = self.engine.take_changed(now);
-        if changed.is_empty() {
-            return;
-        }
-        let known = |name: &String| Some(self.to_node_state(self.engine.node(name, now)?));
-        let changed: Vec<_> = changed
-            .into_iter()
-            .map(|name| (known(&name), name))
-            .collect();
-        let mut stale_changed = false;
-        self.nodes.send_if_modified(|nodes| {
-            let mut modified = false;
-            for (node, name) in changed {
-                let overdue =
-                    |node: Option<&GossipNodeState>| node.is_some_and(|node| node.overdue);
-                let before = nodes.get(&name).map(|node| &**node);
-                stale_changed |= overdue(before) != overdue(node.as_ref());
-                modified |= match node {
-                    Some(node) if nodes.get(&name).is_some_and(|old| **old == node) => false,
-                    Some(node) => {
-                        nodes.insert(name, Arc::new(node));
-                        true
-                    }
-                    None => nodes.remove(&name).is_some(),
-                };
-            }
-            modified
-        });
-        // Staleness must survive a restart.
-        if stale_changed {
-            self.persist_at = self.persist_at.min(Instant::now() + PERSIST_DELAY);
-        }
-    }
-
-    /// Publishes the pods of the nodes whose pod records changed. A pod record is a signed list of
-    /// some of a node's pods.
-    fn publish_pods(&mut self) {
-        let changed = self.engine.take_changed_pods();
-        if changed.is_empty() {
-            return;
-        }
-        let engine = &self.engine;
-        self.pods.send_if_modified(|all| {
-            let mut modified = false;
-            for name in changed {
-                let pods = match all.get(&name) {
-                    Some(before) => engine.store().pods_with_fallback(&name, before),
-                    None => engine.store().pods(&name),
-                };
-                if pods.is_empty() {
-                    modified |= all.remove(&name).is_some();
-                } else if all.get(&name).is_none_or(|known| **known != pods) {
-                    all.insert(name, Arc::new(pods));
-                    modified = true;
-                }
-            }
-            modified
-        });
-    }
-
-    /// Converts an engine snapshot to the published form, which uses `Instant` for times.
-    fn to_node_state(&self, snapshot: NodeSnapshot) -> GossipNodeState {
-        let me = self.engine.member();
-        GossipNodeState {
-            is_joining: snapshot.record.name == me.name
-                && self.engine.is_joining()
-                && self.peers.has_others(me.address),
-            ages: Arc::new(snapshot.ages),
-            since: self.start + snapshot.since,
-            answers: snapshot.answers,
-            silent_since: snapshot.silent_since.map(|at| self.start + at),
-            overdue: snapshot.overdue,
-            heard_from: snapshot.heard_from,
-            first_held: snapshot.first_held,
-            record: snapshot.record,
-        }
-    }
-
-    fn handle_event(&mut self, event: GossipEvent) {
-        let now = Instant::now();
-        match event {
-            GossipEvent::Up(member) => {
-                info!(node = member.name, address = %member.address, "a node is reachable");
-            }
-            GossipEvent::Down(member) => {
-                warn!(node = member.name, address = %member.address, "a node is unreachable; its routes are kept");
-            }
-            GossipEvent::Record(_) => {}
-            GossipEvent::DatagramDropped { from, why } => {
-                *self.dropped_datagrams.entry(why).or_default() += 1;
-                if self.log_limiter.allow(from.ip(), now) {
-                    warn!(%from, "a gossip datagram was dropped: {why}");
-                }
-            }
-            GossipEvent::RecordRejected { node, from, why } => {
-                *self.rejected_records.entry(why).or_default() += 1;
-                if self.log_limiter.allow(from.ip(), now) {
-                    warn!(node, %from, "a node's record was rejected: {why}");
-                }
-            }
-            GossipEvent::Yielded { to } => {
-                tracing::error!(address = %to.address, "another node has the same name; this node announces nothing until it is \
-                     restarted with a different name");
-                self.yielded = Some(to);
-            }
-            GossipEvent::ClaimsYielded(claims) => {
-                for ((_, prefix), since) in &claims {
-                    warn!(%prefix, since, "another node claimed an overlapping prefix first: this node's claim \
-                         counts as newer");
-                }
-                let (state, node) = (self.state_dir.clone(), self.engine.member().name.clone());
-                tokio::task::spawn_blocking(move || {
-                    if let Err(error) = raise_claim_timestamps(&state, &node, &claims) {
-                        warn!(
-                            "cannot persist the timestamps of this node's prefix claims: {error}"
-                        );
-                    }
-                });
-            }
-            GossipEvent::AnnounceFailed(error) => {
-                tracing::error!("cannot announce this node: {error}");
-            }
-        }
-    }
-}
-
-/// Logs a warning if any pod IPs could not be advertised.
-fn warn_of_omitted_pods(addresses: usize) {
-    if addresses > 0 {
-        warn!(
-            addresses,
-            "some pods are not advertised, as their labels are malformed, too long or too many: \
-             network policies on other nodes cannot match them"
-        );
-    }
-}
-
-/// Loads the record cache into the engine. The cache is optional, so errors are only logged.
-fn restore(engine: &mut Engine, path: &Path) {
-    match record_cache::read(path, unix_seconds()) {
-        Ok(kept) if kept.records.is_empty() => {}
-        Ok(kept) => {
-            let of = kept.records.len();
-            let taken = engine.restore(kept, Duration::ZERO);
-            info!(taken, of, "restored other nodes' records from the cache");
-        }
-        Err(error) => {
-            warn!(file = %path.display(), "ignoring the cache of other nodes' records: {error}");
+            self.persist_soon();
         }
     }
 }
