@@ -215,7 +215,15 @@ impl Plan {
                 key.map_or_else(|| inputs.advertised_key(origin), Ok),
             );
         }
-        plan.reject_shared_keys(self, own_key);
+        plan.reject_shared_keys(self, own_key, |name| {
+            let node = inputs.cluster.as_ref().and_then(|it| it.nodes.get(name));
+            let peer = inputs.gossip.as_ref().and_then(|it| it.get(name));
+            (
+                node.is_none(),
+                node.map(|it| it.created),
+                peer.map(|it| it.first_held),
+            )
+        });
         // A node cannot block another one's address.
         let known: BTreeSet<_> = plan.nodes.values().flat_map(|it| &it.addresses).collect();
         plan.blocked.retain(|it| !known.contains(it));
@@ -363,11 +371,19 @@ impl Plan {
     }
 
     /// Leaves each key to one node, because WireGuard identifies a peer by its key. The node that
-    /// had the key in the plan `before` keeps it.
-    fn reject_shared_keys(&mut self, before: &Self, own_key: PublicKey) {
+    /// had the key in the plan `before` keeps it, or else the one with the lowest `seniority`.
+    fn reject_shared_keys<T: Ord>(
+        &mut self,
+        before: &Self,
+        own_key: PublicKey,
+        seniority: impl Fn(&str) -> T,
+    ) {
         let mut owners = BTreeMap::from([(own_key, "this node".to_owned())]);
         let mut nodes: Vec<_> = self.nodes.iter_mut().collect();
-        nodes.sort_by_key(|(name, it)| before.nodes.get(*name).is_none_or(|old| old.key != it.key));
+        nodes.sort_by_cached_key(|(name, it)| {
+            let is_new = before.nodes.get(*name).is_none_or(|old| old.key != it.key);
+            (is_new, seniority(name))
+        });
         for (name, node) in nodes {
             let Ok(key) = node.key else { continue };
             let owner = owners.entry(key).or_insert_with(|| name.clone());
@@ -446,7 +462,11 @@ mod tests {
     #[test]
     fn a_copied_key_does_not_displace_its_owner() {
         let mut next = plan(&[("a", 2), ("b", 2), ("c", 9), ("d", 4)]);
-        next.reject_shared_keys(&plan(&[("a", 1), ("b", 2)]), PublicKey([9; 32]));
+        next.reject_shared_keys(
+            &plan(&[("a", 1), ("b", 2)]),
+            PublicKey([9; 32]),
+            str::to_owned,
+        );
         let errors = next
             .nodes
             .values()
@@ -458,5 +478,15 @@ mod tests {
             "",
         ];
         assert_eq!(errors.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn the_older_node_keeps_a_shared_key_after_a_restart() {
+        for older in ["a", "b"] {
+            let mut first = plan(&[("a", 2), ("b", 2)]);
+            first.reject_shared_keys(&Plan::default(), PublicKey([9; 32]), |it| it != older);
+            let holders = first.nodes.iter().filter(|(_, it)| it.key.is_ok());
+            assert_eq!(holders.map(|it| it.0).collect::<Vec<_>>(), [older]);
+        }
     }
 }
