@@ -25,15 +25,15 @@ metadata:
   namespace: viaduct
 data:
   viaduct.toml: |
+    [kernel_fallback]
+    masquerade = true
+
     [kubernetes]
     flannel = false
     policies = true
     services = false
 
     [metrics]
-
-    [slow_path]
-    masquerade = true
 
     [underlay]
     select = "node-ip"
@@ -128,7 +128,7 @@ spec:
       labels:
         app.kubernetes.io/name: viaduct
       annotations:
-        checksum/config: 3427cfd9aacd8808be88c0a7320d61a5afa94d69e7515412c4b7de524962842d
+        checksum/config: 3943ecc9f2ccb4436cc032bb3583d633ddd5c636135feb6aefbd1b46a13f2250
         kubectl.kubernetes.io/default-container: viaduct
     spec:
       nodeSelector:
