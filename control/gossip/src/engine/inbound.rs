@@ -44,6 +44,9 @@ impl Engine {
         if self.takes_held_name(from, new.record(), signed, now) {
             return self.reject_record(from, signed, TrustError::NotTheFirst.into(), now);
         }
+        if self.defer_move(from, new.record(), signed, now) {
+            return;
+        }
         let (record, me) = (new.record(), self.membership.me());
         let uses_own_name = record.name == me.name && record.instance != me.instance;
         let is_head = record.part == 0;

@@ -12,6 +12,7 @@ mod absence;
 mod acceptance;
 mod api;
 mod channel;
+mod clones;
 mod diagnostics;
 mod disputes;
 mod dissemination;
@@ -45,6 +46,7 @@ use self::acceptance::Acceptance;
 pub use self::acceptance::OwnRejections;
 pub use self::api::{EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
 use self::channel::Channel;
+use self::clones::DeferredMove;
 use self::diagnostics::PeerDiagnostics;
 pub use self::diagnostics::{OneWayPeer, RejectedRecord};
 use self::disputes::Tally;
@@ -118,6 +120,8 @@ pub struct Engine {
     /// waits until direct probes show whether that node is alive. The map's key is the node's name.
     /// The value is the address of the tombstone's sender and the tombstone itself.
     deferred_forgets: HashMap<String, (SocketAddr, SignedRecord)>,
+    /// The records that may come from clones, by node name.
+    deferred_moves: HashMap<String, DeferredMove>,
     /// This node's current signed record of its addresses and prefixes. `None` until the node first
     /// publishes them.
     own: Option<OwnRecord>,
@@ -175,6 +179,7 @@ impl Engine {
             joined_at: now,
             follow_up_scheduled: false,
             deferred_forgets: HashMap::new(),
+            deferred_moves: HashMap::new(),
             own: None,
             pods: None,
             pods_changed: BTreeSet::new(),
@@ -262,6 +267,7 @@ impl Engine {
                     self.probe_unreachable(name, since, now);
                 }
                 EngineTimer::RetryForget(name) => self.retry_deferred_forget(&name, now),
+                EngineTimer::RetryMove(name) => self.retry_deferred_move(&name, now),
                 EngineTimer::FollowUpPull => {
                     self.follow_up_scheduled = false;
                     self.pull();

@@ -104,7 +104,8 @@ impl OwnClaims {
     /// so the check covers the peers' claims that were first seen after that time.
     pub(super) fn mark_absent(&mut self, kind: AbsenceVote, clock: u64) {
         for key in &self.known {
-            self.pending.entry(*key).or_insert(false);
+            // Even a new claim yields after a removal.
+            *self.pending.entry(*key).or_insert(false) &= kind != AbsenceVote::Forgotten;
         }
         self.absent_since = clock.saturating_sub(ABSENCE_WINDOW.as_secs());
         self.forgotten = kind == AbsenceVote::Forgotten;
@@ -186,6 +187,8 @@ impl Engine {
                 {
                     since = theirs.max(first).saturating_add(1);
                     younger.insert(own, since);
+                    self.claim_history.end_probation(&name, other);
+                    self.liveness.mark_changed(&name);
                 }
             }
         }
@@ -196,8 +199,9 @@ impl Engine {
     /// new only to this node, which would otherwise take itself for the holder.
     pub(super) fn end_rivals_probation(&mut self) {
         let claims = &self.own_claims;
-        let unsettled = (claims.pending.iter())
-            .filter(|(key, is_new)| **is_new || claims.min_timestamps.contains_key(*key));
+        let unsettled = (claims.pending.iter()).filter(|(key, is_new)| {
+            **is_new || claims.forgotten || claims.min_timestamps.contains_key(*key)
+        });
         let rivals = unsettled.flat_map(|(key, _)| self.overlapping_claims(*key));
         for (name, key, _) in rivals.collect::<Vec<_>>() {
             self.claim_history.end_probation(&name, key);

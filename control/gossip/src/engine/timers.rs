@@ -44,6 +44,8 @@ pub(super) enum EngineTimer {
     /// Re-evaluates a deferred `forget` tombstone, which would remove the named node from the
     /// cluster. This timer fires once the direct probes of that node have had time to finish.
     RetryForget(String),
+    /// Re-evaluates a deferred record that moves the named node to another address.
+    RetryMove(String),
 }
 
 #[derive(Default)]

@@ -45,6 +45,27 @@ fn a_restarted_node_knows_the_holder_of_its_new_prefix_when_it_has_joined() {
     run_asserting_owner(&mut net, 60, &[0, 1, 2, 3], &of, 1);
 }
 
+/// The node leaves long after its claim, or while the claim is still being checked.
+#[test]
+fn a_node_that_has_left_knows_its_successor_when_it_has_joined() {
+    for (seed, held_secs) in (0..seeds(40)).flat_map(|it| [(it, 2), (it, 100)]) {
+        let mut net = SimNetwork::new(3, 900 + seed, Faults::default());
+        net.claim(1, PREFIX);
+        for node in 0..2 {
+            net.start(node, 0);
+        }
+        net.run(secs(held_secs));
+        net.leave(1);
+        net.run(secs(2));
+        net.claim(2, PREFIX);
+        net.start(2, 0);
+        net.run(secs(12));
+        net.join(1);
+        assert!(net.run_until(net.now + secs(11), |net| !net.is_joining(1)));
+        run_asserting_owner(&mut net, 60, &[0, 1, 2], &[(1, PREFIX), (2, PREFIX)], 2);
+    }
+}
+
 #[test]
 fn a_node_without_a_live_peer_stops_waiting() {
     let mut net = SimNetwork::new(2, 1, Faults::default());

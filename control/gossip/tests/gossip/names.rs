@@ -60,6 +60,37 @@ fn the_first_machine_keeps_its_name_until_it_is_stale() {
     }
 }
 
+/// Node 3 has the name and key of node 2. It starts beside that node, or right after its end.
+#[test]
+fn a_clone_gets_the_name_only_if_the_original_has_stopped() {
+    for seed in 0..seeds(SEEDS) {
+        for has_stopped in [false, true] {
+            let mut net = with_shared_ca(4, seed);
+            net.name(3, "node-2");
+            for node in 0..3 {
+                start(&mut net, node);
+            }
+            net.run(secs(10));
+            if has_stopped {
+                net.kill(2);
+            }
+            start(&mut net, 3);
+            if has_stopped {
+                assert!(
+                    net.run_until(net.now + secs(7), |net| has_name(net, 3)),
+                    "{seed}"
+                );
+            } else {
+                assert!(
+                    !net.run_until(net.now + secs(30), |net| !has_name(net, 2)),
+                    "{seed}"
+                );
+                assert!(net.agree(), "{seed}");
+            }
+        }
+    }
+}
+
 #[test]
 fn a_reinstalled_machine_gets_its_name_back() {
     for seed in 0..seeds(SEEDS) {

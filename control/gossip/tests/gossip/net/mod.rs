@@ -309,6 +309,12 @@ impl SimNetwork {
         self.flush(node);
     }
 
+    pub fn join(&mut self, node: usize) {
+        let now = self.clock(node);
+        self.engine(node).join(now).expect("short");
+        self.flush(node);
+    }
+
     /// Makes `node` replace the two prefixes that every simulated node announces with two different
     /// prefixes.
     pub fn change(&mut self, node: usize) {
