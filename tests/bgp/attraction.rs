@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::rig::{POOL, WEB, await_established, edit_node, peer, service};
 use super::routers::Router;
-use crate::common::{AgentSetup, Pod, TestAgent, TopologyBuilder, wait_for};
+use crate::common::{AgentSetup, CLUSTER, Pod, TestAgent, TopologyBuilder, wait_for};
 
 const NODES: [&str; 2] = ["192.0.2.1 as 65001", "192.0.2.2 as 65001"];
 
@@ -183,6 +183,24 @@ fn a_shutdown_hands_over_and_a_restart_does_not() {
     await_only(&router, agents, &WEB, other);
     agents[index].stop();
     wait_for("the route to be withdrawn", || !has_route());
+}
+
+#[test]
+fn a_node_that_has_left_attracts_nothing() {
+    let hosts = TopologyBuilder::<2>::new();
+    let router = Router::bird(&hosts.bed, &hosts.outside, &NODES);
+    service(&hosts.bed, "web", 7, "Cluster");
+    let keys = all_channels() + &hosts.bed.gossip(1, CLUSTER);
+    let cluster = hosts.start_with_keys([], &keys);
+    let agents = &cluster.agents;
+    for (leaving, staying) in [(&agents[0], 2), (&agents[1], 1)] {
+        router.await_next_hops(&WEB, &[1, 2]);
+        leaving.assert_command("leave");
+        await_only(&router, agents, &WEB, staying);
+        await_status(leaving, "not announced (this node has left the cluster)");
+        assert!(WEB.iter().all(|ip| !answers(leaving, ip)));
+        leaving.assert_command("join");
+    }
 }
 
 #[test]

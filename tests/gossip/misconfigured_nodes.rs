@@ -7,14 +7,15 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use serde_json::json;
+use viaduct_api::encryption::SessionState;
 use viaduct_gossip::{
     DatagramCipher, GossipMessage, KeyRing, NodeRecord, RecordContent, RecordVersion, SignedRecord,
     load_or_create_node_key, random, unix_seconds,
 };
 
 use crate::common::{
-    AgentSetup, CLUSTER, Container, LONG_HEARTBEAT, Node, Runtime, TestAgent, TestCa, Testbed,
-    VtepAnnotation, run_ok, vtep_mac, wait_for,
+    AgentSetup, CLUSTER, Container, LONG_HEARTBEAT, Node, Runtime, TestAgent, TestAttachMode,
+    TestCa, Testbed, VtepAnnotation, run_ok, vtep_mac, wait_for,
 };
 
 /// Starts an agent that reads the manifests, and whose readiness does not depend on the CPU load.
@@ -332,6 +333,11 @@ fn the_first_machine_keeps_its_name() {
         observer.await_routes(&[first]);
         let_a_second_pass();
         let twin = start_twin(&bed, &nodes[2], &owner, state);
+        if state == "state" {
+            let container = Container::new(&bed.namespace("cloned"));
+            let (_, why) = Runtime::new(&twin).call("ADD", &container).failed();
+            assert!(why.contains(problem), "{why}");
+        }
         let vtep = format!("192.0.2.{first}");
         for restarts in [false, true] {
             if restarts {
@@ -349,6 +355,71 @@ fn the_first_machine_keeps_its_name() {
     }
 }
 
+/// The clone has the original's WireGuard key, so its sessions would replace the original's.
+#[test]
+fn a_clone_stops_its_wireguard_handshakes() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    let pod = bed.pod(&nodes[0], "web", 2);
+    let keys = bed.directory.path().display();
+    let setup = AgentSetup {
+        hooks: Some(TestAttachMode::FastPath),
+        more: &format!("{}[encryption]\nstate = '{keys}'\n", bed.gossip(1, CLUSTER)),
+        ..AgentSetup::default()
+    };
+    let observer = bed.agent_with(&nodes[0], &[&pod], &[], &setup);
+    let owner = bed.agent_with(&nodes[1], &[], &[], &setup);
+    observer.await_routes(&[2]);
+    let_a_second_pass();
+    let twin = start_twin(&bed, &nodes[2], &owner, "state");
+    await_problem(&twin, "has the same name as this one", false);
+    twin.await_routes(&[1]);
+    // With a WireGuard peer, these packets would start a handshake that stays unanswered.
+    let mut ping = nodes[2].namespace.command("ping");
+    let sent = ping.args(["-c3", "-W1", &pod.v4()]).output();
+    assert!(!sent.expect("ping runs").status.success());
+    wait_for("the clone to attempt no handshake", || {
+        let mut sessions = twin
+            .peers()
+            .peers
+            .into_iter()
+            .filter_map(|it| it.encryption);
+        sessions.any(|it| it.state == SessionState::Idle)
+    });
+    nodes[1].namespace.await_ping(&pod.v4());
+}
+
+#[test]
+fn an_older_node_takes_no_vtep_mac() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    let [observer, mut older] = [0, 1].map(|n| bed.gossiping_agent(&nodes[n], &[], 1));
+    let_a_second_pass();
+    let mut holder = bed.gossiping_agent(&nodes[2], &[], 1);
+    let await_mac = |node: u8, mac: u8| {
+        wait_for(&format!("node {node} to have MAC {mac}"), || {
+            let mut routes = observer.routes().routes.into_iter();
+            routes.any(|it| it.vtep == format!("192.0.2.{node}") && it.vtep_mac == vtep_mac(mac))
+        });
+    };
+    await_mac(3, 3);
+    older.edit_config(&vtep_mac(2), &vtep_mac(3));
+    for holder_restarts in [false, true] {
+        restart(&mut older);
+        if holder_restarts {
+            restart(&mut holder);
+        }
+        await_problem(&older, "had it first", false);
+        await_mac(3, 3);
+        assert!(!holder.problems_text().contains("had it first"));
+    }
+    // The nodes complete a swap.
+    holder.edit_config(&vtep_mac(3), &vtep_mac(2));
+    restart(&mut holder);
+    await_mac(3, 2);
+    await_mac(2, 3);
+}
+
 #[test]
 fn the_later_node_with_a_vtep_mac_is_not_ready() {
     for (early, late) in [(1, 2), (2, 1)] {
@@ -358,6 +429,10 @@ fn the_later_node_with_a_vtep_mac_is_not_ready() {
         let_a_second_pass();
         let mut loser = bed.gossiping_agent(&nodes[1], &[], early);
         loser.edit_config(&vtep_mac(late), &vtep_mac(early));
+        // The node starts like one that has always had this MAC.
+        loser.stop();
+        fs::remove_file(bed.state().join(format!("{}.macs", loser.name))).expect("removed");
+        loser.start();
         for holder_restarts in [false, true] {
             restart(&mut loser);
             if holder_restarts {

@@ -17,6 +17,25 @@ pub const TAKE_OVER: Duration = Duration::from_secs(60);
 /// prefix. These timestamps decide which claim wins a conflict.
 pub type ClaimAges = BTreeMap<(u32, IpNet), u64>;
 
+/// The reason why the local node announces nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exclusion {
+    /// The node has left the cluster.
+    Left,
+    /// The node has given up its name to a machine that has the same key.
+    Yielded,
+}
+
+impl Exclusion {
+    /// Returns the reason as a sentence.
+    pub const fn reason(self) -> &'static str {
+        match self {
+            Self::Left => "this node has left the cluster",
+            Self::Yielded => "another node has the same name as this one",
+        }
+    }
+}
+
 /// A cluster node's record and reachability, as seen by the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipNodeState {
@@ -36,6 +55,8 @@ pub struct GossipNodeState {
     pub overdue: bool,
     /// Whether this is the local node, and it is still waiting for its peers' records.
     pub is_joining: bool,
+    /// Set if this is the local node, and it announces nothing.
+    pub exclusion: Option<Exclusion>,
     /// The source address of the datagrams that name this node as their sender. If such datagrams
     /// come from several addresses, the address in the node's signed record of its addresses and
     /// prefixes is preferred, so that another member cannot override it by impersonating the node.

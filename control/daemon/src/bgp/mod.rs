@@ -110,7 +110,8 @@ impl BgpManager {
             let state = states.borrow_and_update().clone();
             let config = state.desired.config();
             let is_on = config.bgp.is_some();
-            let facts = LocalFacts::new(&agent.get(), *departure.borrow_and_update());
+            let facts =
+                LocalFacts::new(&agent.get(), &state.merged, *departure.borrow_and_update());
             let addresses = agent.get().underlay_addresses.clone();
             pending |= planner.update(&mut self.lock().wanted, &state, &addresses, facts);
             let synced = state.cluster.as_ref().is_none_or(|it| it.synced);

@@ -89,7 +89,10 @@ impl Planner {
     ) -> Option<(Inputs, NodeBackends)> {
         let config = state.desired.config();
         let bgp = config.bgp.clone()?;
-        let pod_cidrs = config.networks.first()?.pod_prefixes.clone();
+        let mut pod_cidrs = config.networks.first()?.pod_prefixes.clone();
+        if facts.exclusion.is_some() {
+            pod_cidrs.clear();
+        }
         let (mut node, mut backends) = (None, NodeBackends::default());
         if let Some(source) = &state.cluster {
             node = source.cluster.nodes.get(&config.node.name).cloned();

@@ -98,17 +98,12 @@ impl ControlHandler {
         }
     }
 
-    /// Checks whether this node has just started, has gossip peers configured, and has no route to
-    /// another node yet.
+    /// Checks whether this node has just started, has gossip peers configured, and has never had a
+    /// route to another node.
     fn is_awaiting_routes(&self, state: &StateSnapshot) -> bool {
         let gossip = state.desired.config().gossip.as_ref();
         gossip.is_some_and(|gossip| !gossip.peers.is_empty())
-            && state
-                .merged
-                .wanted
-                .origins
-                .iter()
-                .all(|it| it.node.is_none())
+            && !state.has_had_node_route
             && self.started.elapsed() < ROUTE_WAIT_TIMEOUT
     }
 

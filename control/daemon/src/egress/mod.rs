@@ -168,7 +168,12 @@ impl Egress {
         let (config, cluster) = (sources.desired.config(), &*sources.cluster.cluster);
         let me = &config.node.name;
         self.update_slots(sources);
-        let able = self.able(config);
+        let is_member = sources.merged.exclusion.is_none();
+        let able = if is_member {
+            self.able(config)
+        } else {
+            BTreeMap::new()
+        };
         let holders = self.elect(sources, &able);
         self.local_pods.update(&cluster.pods, |it| it.is_on(me));
         let states = [sources.desired].into_iter().chain(sources.next);
@@ -267,7 +272,7 @@ impl Egress {
         let last = losses.clone().max();
         let together = losses.filter(|it| Some(*it + SIMULTANEOUS) > last).count();
         let is_cut_off = !has_peer && together > 1 && !self.election.rivals.is_empty();
-        if is_cut_off || !sources.has_underlay {
+        if is_cut_off || !sources.has_underlay || sources.merged.exclusion.is_some() {
             self.joined = Instant::now();
         }
         self.has_contact = has_peer || (self.has_contact && !is_cut_off && sources.has_underlay);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use viaduct_config::{Config, EncryptionConfig};
-use viaduct_gossip::GossipNodes;
+use viaduct_gossip::{Exclusion, GossipNodes};
 use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_model::{Cluster, HostPort};
 use viaduct_reconciler::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
@@ -186,6 +186,8 @@ pub(super) struct Plan {
     pub(super) noticed_host_ports: Ports,
     /// This node's hostPorts that exceed the limits of an advertisement.
     pub(super) unknown_host_ports: Vec<u16>,
+    /// Whether this node is a clone. Its handshakes would replace the original's sessions.
+    is_clone: bool,
 }
 
 impl Plan {
@@ -198,6 +200,7 @@ impl Plan {
             local_prefixes: local_prefixes(config, &wanted.ports),
             ..Self::default()
         };
+        plan.is_clone = inputs.merged.exclusion == Some(Exclusion::Yielded);
         // A static route and a learned one may have the same VTEP.
         let mut names = BTreeMap::new();
         for (route, origin) in wanted.routes.iter().zip(&wanted.origins) {
@@ -393,9 +396,11 @@ impl Plan {
         }
     }
 
-    /// Returns the nodes that have a key, as WireGuard peers.
+    /// Returns the nodes that have a key, as WireGuard peers. A clone has none, so it drops their
+    /// packets.
     pub(super) fn peers(&self, config: &EncryptionConfig) -> Vec<PeerConfig> {
-        let peers = self.nodes.values().filter_map(|node| {
+        let nodes = self.nodes.values().filter(|_| !self.is_clone);
+        let peers = nodes.filter_map(|node| {
             Some(PeerConfig {
                 public_key: *node.key.as_ref().ok()?,
                 endpoint: SocketAddr::new(node.vtep, config.port),

@@ -9,7 +9,7 @@ use viaduct_config::Config;
 use viaduct_gossip::{Announcement, GossipHandle, NetworkPart, PodGroup};
 use viaduct_reconciler::UnderlayAddresses;
 
-use super::peers;
+use super::{new_macs, peers};
 use crate::advertisement::Advertisement;
 
 /// The error message that is returned for requests made after the gossip task has exited.
@@ -72,10 +72,14 @@ impl NodeAdvertiser {
             return Ok(());
         };
         let key = self.wireguard_key.borrow().clone();
+        let built = {
+            let nodes = handle.nodes();
+            let nodes = nodes.borrow();
+            let address = self.gossip_address;
+            peers::build_announcement(config, gossip, self.own, address, key, Some(&*nodes))?
+        };
         // A node without an address is announced once it has one.
-        let Some(mut announcement) =
-            peers::build_announcement(config, gossip, self.own, self.gossip_address, key)?
-        else {
+        let Some(mut announcement) = built else {
             return Ok(());
         };
         announcement.networks.extend(self.leases.clone());
@@ -138,6 +142,15 @@ impl NodeAdvertiser {
     pub(crate) async fn reannounce(&mut self, config: &Config) {
         if let Err(error) = self.announce(config).await {
             tracing::error!("cannot advertise this node's updated record: {error:#}");
+        }
+    }
+
+    /// Announces the VTEP MACs that are held back, unless another node still has them.
+    pub(crate) async fn release_macs(&mut self, config: &Config) {
+        let me = &config.node.name;
+        let own = (self.gossip.as_ref()).and_then(|it| it.nodes().borrow().get(me).cloned());
+        if own.is_some_and(|it| new_macs::has_placeholder(&it.record)) {
+            self.reannounce(config).await;
         }
     }
 

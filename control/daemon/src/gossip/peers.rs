@@ -7,14 +7,14 @@ use std::time::Duration;
 use ipnet::IpNet;
 use viaduct_config::{Config, FailureDetectionConfig, GossipConfig, NetworkConfig};
 use viaduct_gossip::{
-    Announcement, Delegation, Gossip, GossipOptions, NetworkPart, PodGroup, PrefixClaim,
-    SwimTimings, update_claim_timestamps,
+    Announcement, Delegation, Gossip, GossipNodes, GossipOptions, NetworkPart, PodGroup,
+    PrefixClaim, SwimTimings, update_claim_timestamps,
 };
 use viaduct_model::Cluster;
 use viaduct_reconciler::UnderlayAddresses;
 
 use super::trust::{load_certificate, trust_policy};
-use super::wireguard_key;
+use super::{new_macs, wireguard_key};
 use crate::advertisement::Advertisement;
 use crate::state::merge::allowed_gossip_addresses;
 
@@ -34,7 +34,7 @@ pub(crate) fn start(
     let Some(gossip) = &config.gossip else {
         return Ok(None);
     };
-    let mut announcement = build_announcement(config, gossip, own, None, wireguard_key)?;
+    let mut announcement = build_announcement(config, gossip, own, None, wireguard_key, None)?;
     if let Some(announcement) = &mut announcement {
         announcement.networks.extend(claims);
     }
@@ -118,6 +118,7 @@ pub(crate) fn build_announcement(
     own: UnderlayAddresses,
     gossip_address: Option<IpAddr>,
     key: Option<Advertisement>,
+    nodes: Option<&GossipNodes>,
 ) -> anyhow::Result<Option<Announcement>> {
     let vteps: Vec<_> = own.iter().collect();
     let first = match gossip_address {
@@ -133,6 +134,16 @@ pub(crate) fn build_announcement(
         .collect();
     let since = update_claim_timestamps(&gossip.state, &config.node.name, &wanted)?;
     let mut networks = network_parts(config, &since);
+    // With an API server, the Node's annotation decides the default network's MACs.
+    let gossiped = networks.get_mut(usize::from(config.has_api_servers())..);
+    let me = &config.node.name;
+    let peers = nodes.and_then(|it| new_macs::peer_records(it, me));
+    new_macs::hold_back(
+        &gossip.state,
+        me,
+        gossiped.unwrap_or_default(),
+        peers.as_deref(),
+    );
     networks.extend(key.map(wireguard_key::encode));
     Ok(Some(Announcement {
         gossip: SocketAddr::new(first, gossip.port),

@@ -8,8 +8,11 @@
 use std::time::Duration;
 
 use viaduct_config::{LoadBalancerConfig, OnCordon};
+use viaduct_gossip::Exclusion;
 use viaduct_model::{Endpoint, Node};
 use viaduct_reconciler::AgentStatus;
+
+use crate::state::merge::MergeResult;
 
 /// A shorter loss of the underlay moves no traffic, because a move resets connections.
 const FLAP: Duration = Duration::from_secs(1);
@@ -67,13 +70,19 @@ pub(crate) enum Departure {
 pub(crate) struct LocalFacts {
     pub(crate) underlay_down: bool,
     pub(crate) departure: Option<Departure>,
+    pub(crate) exclusion: Option<Exclusion>,
 }
 
 impl LocalFacts {
-    pub(crate) fn new(agent: &AgentStatus, departure: Option<Departure>) -> Self {
+    pub(crate) fn new(
+        agent: &AgentStatus,
+        merged: &MergeResult,
+        departure: Option<Departure>,
+    ) -> Self {
         Self {
             underlay_down: agent.underlay_lost.is_some_and(|it| it.elapsed() >= FLAP),
             departure,
+            exclusion: merged.exclusion,
         }
     }
 }
@@ -94,7 +103,9 @@ pub(crate) fn attraction(
     use Attraction::{LastResort, Preferred, Withdrawn};
     let is_cluster_wide = backends == Backends::ClusterWide;
     let moves = config.on_cordon == OnCordon::Move || (channel == Channel::Bgp && is_cluster_wide);
-    if node.excluded && !config.ignore_exclude_label {
+    if let Some(exclusion) = facts.exclusion {
+        Withdrawn(exclusion.reason())
+    } else if node.excluded && !config.ignore_exclude_label {
         Withdrawn("the Node has the label exclude-from-external-load-balancers")
     } else if facts.departure == Some(Departure::Certain) {
         Withdrawn("the node is shutting down")

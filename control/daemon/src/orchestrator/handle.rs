@@ -24,6 +24,8 @@ use crate::state::merge::MergeResult;
 pub(crate) struct StateSnapshot {
     pub(crate) desired: Arc<DesiredState>,
     pub(crate) merged: Arc<MergeResult>,
+    /// Whether this agent has had a route to another node since its start.
+    pub(crate) has_had_node_route: bool,
     /// The cluster's objects. `None` if the configuration has no `[kubernetes]`.
     pub(crate) cluster: Option<viaduct_kubernetes::ClusterState>,
     /// The pods that run on this node. They are stored separately so that code that needs them does

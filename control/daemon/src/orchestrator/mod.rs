@@ -153,6 +153,7 @@ impl Orchestrator {
             pods: compiled.pods(&desired, cluster_state.as_ref()),
             domains: compiled.domains.clone(),
             desired: Arc::new(desired),
+            has_had_node_route: initial.merged.has_node_route(),
             merged: initial.merged,
             cluster: cluster_state,
             problem: None,
@@ -230,6 +231,9 @@ impl Orchestrator {
                 _ = self.sighup.recv() => self.reload().await,
                 () = tokio::time::sleep(egress::FAILOVER_INTERVAL), if awaits_failover => {}
             }
+            self.announcer
+                .release_macs(self.state.desired.config())
+                .await;
             self.sync_egress(None).await;
             self.sync_remote_pods().await;
             self.sync_service_addresses().await;

@@ -74,6 +74,7 @@ impl Orchestrator {
         if let Some((gossip, _)) = &self.gossip {
             gossip.set_allowed_addresses(&merged.gossip_addresses);
         }
+        self.state.has_had_node_route |= merged.has_node_route();
         self.state.merged = Arc::new(merged);
         self.state.problem = None;
         self.published.send_replace(self.state.clone());

@@ -116,8 +116,10 @@ pub(crate) async fn run(
             }
             let nodes = nodes.as_mut().map(|it| it.borrow_and_update().clone());
             let me = &config.config().node.name;
-            let facts = LocalFacts::new(&sources.status.get(), *departure.borrow_and_update());
-            if std::mem::replace(&mut was_cut_off, facts.underlay_down) || was_cut_off {
+            let exit = *departure.borrow_and_update();
+            let facts = LocalFacts::new(&sources.status.get(), &state.merged, exit);
+            let is_cut_off = facts.underlay_down || facts.exclusion.is_some();
+            if std::mem::replace(&mut was_cut_off, is_cut_off) || was_cut_off {
                 joining_since = Instant::now();
             }
             let joined = nodes.as_ref().is_none_or(|nodes| {
@@ -352,7 +354,8 @@ impl L2Controller {
         let part = scope.0.map(|it| assigned.within(it.iter().copied()));
         let mut share = election.run(part.as_ref().unwrap_or(&assigned.services));
         let mut roles = share.roles;
-        if !balancer.layer2 || inputs.facts.departure.is_some() {
+        if !balancer.layer2 || inputs.facts.departure.is_some() || inputs.facts.exclusion.is_some()
+        {
             roles = AnnouncerRoles::default();
         } else if !inputs.joined {
             roles.elected.clear();

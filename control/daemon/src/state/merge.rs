@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use viaduct_config::{Config, Endpoint, GossipConfig, GossipTrust, RouteConfig};
-use viaduct_gossip::{GossipAddresses, GossipNodes};
+use viaduct_gossip::{Exclusion, GossipAddresses, GossipNodes};
 use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Objects, Pod, Problem};
 use viaduct_reconciler::UnderlayAddresses;
 use viaduct_reconciler::sources::{
-    AnnouncementRules, DelegatedPrefix, MergedState, NodeAnnouncement, NodeGrant, RejectedEntry,
-    Source, Sources, StaticEntries, StaticRoute, gossip_addresses, merge,
+    AnnouncementRules, DelegatedPrefix, LostPrefix, MergedState, NodeAnnouncement, NodeGrant,
+    RejectedEntry, Source, Sources, StaticEntries, StaticRoute, gossip_addresses, merge,
 };
 
 use super::desired::DesiredState;
@@ -33,6 +33,9 @@ pub(crate) struct MergeResult {
     pub(crate) gossip_addresses: Arc<GossipAddresses>,
     /// Whether gossip is still waiting for the records that may show a prefix as lost.
     pub(crate) is_joining: bool,
+    /// Set if this node is no member of the cluster. It then assigns no address and attracts no
+    /// traffic.
+    pub(crate) exclusion: Option<Exclusion>,
     /// The problems of the local pods whose datapath annotation is ignored.
     pub(crate) pod_problems: Vec<Problem>,
     /// The refused requests for memif.
@@ -64,11 +67,16 @@ impl MergeResult {
         refused.extend_from_slice(desired.refused());
         refused.extend(cluster.into_iter().flat_map(cluster::ignored_fields));
         let own_node = nodes.and_then(|it| it.get(&desired.config().node.name));
+        let exclusion = own_node.and_then(|it| it.exclusion);
+        if let Some(exclusion) = exclusion {
+            wanted.lost = all_prefixes_lost(desired.config(), exclusion);
+        }
         Self {
             wanted,
             refused,
             gossip_addresses,
             is_joining: own_node.is_some_and(|it| it.is_joining),
+            exclusion,
             pod_problems: Vec::new(),
             memif_problems: Vec::new(),
         }
@@ -89,6 +97,11 @@ impl MergeResult {
     pub(crate) fn newly_rejected(&self, before: &Self) -> Option<&RejectedEntry> {
         let mut refused = self.refused.iter();
         refused.find(|it| it.source == Source::Command && !before.refused.contains(it))
+    }
+
+    /// Checks whether any route in use comes from a named node.
+    pub(crate) fn has_node_route(&self) -> bool {
+        self.wanted.origins.iter().any(|it| it.node.is_some())
     }
 
     /// Checks whether any route in use comes from the named node.
@@ -125,6 +138,18 @@ impl MergeResult {
             .filter(|refused| !refused.notice)
             .count()
     }
+}
+
+fn all_prefixes_lost(config: &Config, exclusion: Exclusion) -> Vec<LostPrefix> {
+    let mut all = Vec::new();
+    for (network, it) in config.networks.iter().enumerate() {
+        all.extend(it.pod_prefixes.iter().map(|&prefix| LostPrefix {
+            network,
+            prefix,
+            why: exclusion.reason().to_owned(),
+        }));
+    }
+    all
 }
 
 /// Delays the warning about a node without a VTEP, because a Node object is created before the

@@ -40,10 +40,11 @@ impl Engine {
         let table = self.store.table(TableKind::Nodes);
         let me = &self.membership.me().name;
         let has_peer = self.membership.count() > 0 && table.iter().any(|it| it.record.name != *me);
+        let may_yield = self.may_yield_name();
         let Some(joining) = &mut self.joining else {
             return;
         };
-        let is_quiet = has_peer && joining.records == table.len();
+        let is_quiet = has_peer && !may_yield && joining.records == table.len();
         joining.quiet_rounds = if is_quiet {
             joining.quiet_rounds + 1
         } else {

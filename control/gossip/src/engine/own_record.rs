@@ -86,6 +86,11 @@ impl OwnRecord {
     }
 }
 
+/// Returns whether `member` keeps a name that it shares with `other`.
+fn is_senior(member: &Member, other: &Member) -> bool {
+    (member.incarnation, member.instance) < (other.incarnation, other.instance)
+}
+
 impl Engine {
     /// Publishes this node's addresses and prefixes, replacing those that it published last.
     ///
@@ -364,6 +369,15 @@ impl Engine {
         }
     }
 
+    /// Returns whether this node may still have to give up its name, because a live member at
+    /// another address has the name and started earlier.
+    pub(super) fn may_yield_name(&self) -> bool {
+        let me = self.membership.me();
+        let mut twins = self.liveness.members_named(&me.name).iter();
+        self.name_state != NameState::Yielded
+            && twins.any(|it| it.address != me.address && is_senior(it, me))
+    }
+
     /// Resolves a conflict with a newer gossip record that another agent instance published under
     /// this node's name. This node either refutes the record or gives up the name.
     ///
@@ -379,9 +393,10 @@ impl Engine {
         let mut twins = self.liveness.members_named(&me.name).iter();
         let twin = twins.find(|m| m.instance == rival.instance).cloned();
         if let Some(to) = twin
-            && (to.incarnation, to.instance) < (me.incarnation, me.instance)
+            && is_senior(&to, &me)
         {
             self.name_state = NameState::Yielded;
+            self.liveness.mark_changed(&me.name);
             self.events.push(GossipEvent::Yielded { to });
         } else if let Some(own) = self.own.clone() {
             // The store has already rejected incarnations that are too high to be superseded.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Gossip;
 use crate::engine::NodeSnapshot;
-use crate::node::GossipNodeState;
+use crate::node::{Exclusion, GossipNodeState};
 
 impl Gossip {
     /// Publishes the changed nodes and pods to the watch channels. The work done depends only on
@@ -21,6 +21,7 @@ impl Gossip {
             .into_iter()
             .map(|name| (known(&name), name))
             .collect();
+        let me = &self.engine.member().name;
         let mut stale_changed = false;
         self.nodes.send_if_modified(|nodes| {
             let mut modified = false;
@@ -35,6 +36,8 @@ impl Gossip {
                         nodes.insert(name, Arc::new(node));
                         true
                     }
+                    // The exclusion outlasts this node's tombstone.
+                    None if name == *me => false,
                     None => nodes.remove(&name).is_some(),
                 };
             }
@@ -75,10 +78,12 @@ impl Gossip {
     /// Converts an engine snapshot to the published form, which uses `Instant` for times.
     fn to_node_state(&self, snapshot: NodeSnapshot) -> GossipNodeState {
         let me = self.engine.member();
+        let is_local = snapshot.record.name == me.name;
+        let yielded = self.yielded.as_ref().map(|_| Exclusion::Yielded);
+        let left = self.engine.has_left().then_some(Exclusion::Left);
         GossipNodeState {
-            is_joining: snapshot.record.name == me.name
-                && self.engine.is_joining()
-                && self.peers.has_others(me.address),
+            exclusion: yielded.or(left).filter(|_| is_local),
+            is_joining: is_local && self.engine.is_joining() && self.peers.has_others(me.address),
             ages: Arc::new(snapshot.ages),
             since: self.start + snapshot.since,
             answers: snapshot.answers,

@@ -171,7 +171,12 @@ impl<'a> Merger<'a> {
             return;
         };
         let mac = network.vtep_macs.for_underlay(vtep);
-        let is_ahead = mac_rank(node, listed) < mac_rank(me, listed);
+        // A node does not announce a new MAC while another node has it.
+        let is_held_back = me.record.networks().iter().any(|it| {
+            let announced = if vtep.is_ipv4() { it.mac } else { it.mac6 };
+            it.vni == network.vni.get() && announced != mac.0
+        });
+        let is_ahead = is_held_back || mac_rank(node, listed) < mac_rank(me, listed);
         if mac == part.mac_over(vtep) && is_ahead {
             let why = format!(
                 "node {} had it first, so other nodes do not route here",

@@ -17,7 +17,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use viaduct_gossip::RecordContent;
 
 use super::addresses::NetworkMember;
 use super::allowlist::NetworkAllowlists;
@@ -92,20 +91,11 @@ impl<'a> Merger<'a> {
     fn check_own_prefixes(&mut self, allowed: &NetworkAllowlists<'_>) {
         let sources = self.sources;
         let me = &sources.node[..];
-        let own = sources.announced.iter().find(|node| node.name() == me);
-        let announces = own.is_some();
-        let has_left = own.is_some_and(|it| it.record.content == RecordContent::Gone);
+        let announces = sources.announced.iter().any(|node| node.name() == me);
         let networks = sources.networks.iter().enumerate();
         let prefixes =
             networks.flat_map(|(place, n)| n.pod_prefixes.iter().map(move |p| (place, p)));
         for (network, prefix) in prefixes {
-            if has_left {
-                self.merged.lost.push(LostPrefix {
-                    network,
-                    prefix: *prefix,
-                    why: "this node has left the cluster".to_owned(),
-                });
-            }
             let in_cluster = network == 0 && sources.cluster.is_some();
             // Other nodes learn the prefix only from this node's gossip or from Kubernetes.
             if !announces && !in_cluster {

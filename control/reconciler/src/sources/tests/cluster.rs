@@ -368,8 +368,9 @@ fn the_younger_node_object_loses_a_shared_pod_cidr() {
 /// The machine without a Node object backdates its claim. It copies the MAC of this node or of `a`.
 #[test]
 fn a_node_object_keeps_its_vtep_mac() {
-    let me = node("node-b", &["192.0.2.2"], &["10.244.2.0/24"]);
+    let mut me = node("node-b", &["192.0.2.2"], &["10.244.2.0/24"]);
     let own_mac = testing::options().networks[0].vtep_macs.v4.0;
+    part(&mut me).mac = own_mac;
     for mac in [own_mac, [2, 0, 0, 0, 0, 1]] {
         let mut liar = since(node("liar", &["192.0.2.6"], &["10.244.6.0/24"]), 1);
         part(&mut liar).mac = mac;
