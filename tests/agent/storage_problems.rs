@@ -42,7 +42,7 @@ fn rejected_reloads_and_failed_writes_are_reported_until_fixed() {
 
     // A directory takes the place of a temporary file.
     let cache = format!("{}.manifests", agent.name);
-    let obstacle = bed.directory.path().join(&cache).join("new");
+    let obstacle = bed.directory.path().join(&cache).join("index-v1.new");
     wait_for("the cache", || fs::create_dir(&obstacle).is_ok());
     bed.manifest("empty.yaml", "");
     check_reported_until(&agent, &cache, || {
