@@ -43,7 +43,7 @@ pub(crate) async fn run(router: SharedRouter) -> Infallible {
     loop {
         if next_check <= Instant::now() {
             next_check = Instant::now() + CHECK_INTERVAL;
-            task.check_underlay().await;
+            task.check_underlay();
         }
         task.offload_batch().await;
         sleep(BATCH_INTERVAL).await;
@@ -60,7 +60,7 @@ struct NatOffloadTask {
 }
 
 impl NatOffloadTask {
-    async fn check_underlay(&mut self) {
+    fn check_underlay(&mut self) {
         // The underlay may have been re-attached.
         if let Some(underlay) = self.underlay {
             self.router.lock().track_external_replies(underlay);
