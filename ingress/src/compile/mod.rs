@@ -212,7 +212,7 @@ fn gateway_object(kind: &str, name: &ObjectName, uid: &str) -> ObjectRef {
 }
 
 impl BackendResolver<'_> {
-    /// Removes and reports the endpoints that lead to another namespace without its consent.
+    /// Removes and reports the endpoints that belong to another namespace without its consent.
     fn refuse_foreign(
         &mut self,
         service: &ObjectName,

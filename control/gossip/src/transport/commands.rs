@@ -1,4 +1,4 @@
-//! Carries out the requests of a [`GossipHandle`](super::GossipHandle).
+//! Executes the requests of a [`GossipHandle`](super::GossipHandle).
 
 use std::time::{Duration, Instant};
 
