@@ -72,8 +72,8 @@ pub(super) fn pinned_maps(release: &Release) {
     let check = |is_dsr: bool| {
         let maps = recorded.as_object().expect("maps").iter();
         // `services::service_sockets` tests the removal of these maps.
-        let removed = ["sockets-map-answers-1", "sockets-map-chosen-1"];
-        let maps = maps.filter(|(name, _)| !removed.contains(&name.as_str()));
+        let removed = ["answers", "chosen", "clients"].map(|it| format!("sockets-map-{it}-1"));
+        let maps = maps.filter(|(name, _)| !removed.contains(name));
         for (name, layout) in maps.filter(|(name, _)| name.starts_with("dsr-") == is_dsr) {
             let pin = pins.join(name);
             wait_for(name, || pin.exists());

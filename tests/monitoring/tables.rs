@@ -106,15 +106,14 @@ fn gauges_follow_maps_and_a_full_affinity_map_drops_nothing() {
     await_entries("nft/sticky", 65_536);
     await_entries("bpf/locals", 4);
     await_entries("nft/quota_overflow", 0);
+    bed.manifest("web.yaml", &(service.replace("ClientIP", "None") + &slices));
     if kernel_version() >= [5, 14] {
-        wait_for("a socket's affinity", || {
+        wait_for("a backend's connection counter", || {
             busy.namespace.gets_reply(Tcp, SERVICE_IP, 80)
-                && gauge(agent, "entries", "bpf/socket_lb/clients") == Some(1)
+                && gauge(agent, "entries", "bpf/socket_lb/connections") == Some(1)
         });
-        await_entries("bpf/socket_lb/connections", 1);
     }
     if kernel_version() >= [6, 6] {
-        bed.manifest("web.yaml", &(service.replace("ClientIP", "None") + &slices));
         await_entries("bpf/udp_backoffs", 0);
     }
     wait_for("a flow", || gauge(agent, "entries", "flow_list") > Some(0));

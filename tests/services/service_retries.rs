@@ -1,23 +1,23 @@
-//! Tests that a client's retry reaches a Service's new backend.
+//! Tests clients that connect to a Service from a fixed port.
 
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::common::{Namespace, Topology, probe_addresses, wait_for};
+use crate::common::{Namespace, SERVICE, Topology, probe_addresses, wait_for};
 
 /// Connects from port 900, as an NFS client does.
-fn connects(from: &Namespace, to: &str, port: u16) -> bool {
+fn connect(from: &Namespace, to: &str, port: u16) -> io::Result<Socket> {
     let target = SocketAddr::new(to.parse().expect("an address"), port);
     let socket = from.enter(|| Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket"));
     socket.set_reuse_address(true).expect("an option");
     socket
         .bind(&SocketAddr::from(([0; 4], 900)).into())
         .expect("a free port");
-    socket
-        .connect_timeout(&target.into(), Duration::from_millis(500))
-        .is_ok()
+    socket.connect_timeout(&target.into(), Duration::from_millis(500))?;
+    Ok(socket)
 }
 
 /// `wait_for` gives up before conntrack would forget an unanswered SYN.
@@ -42,10 +42,24 @@ fn a_client_with_a_fixed_port_leaves_a_removed_backend() {
     far.namespace
         .run("nft add chain ip dead in { type filter hook input priority 0 ; policy drop ; }");
     for (from, to, port) in paths {
-        assert!(!connects(from, to, port));
+        assert!(connect(from, to, port).is_err());
     }
     cluster.set_backends(&[near]);
     for (from, to, port) in paths {
-        wait_for("the new backend", || connects(from, to, port));
+        wait_for("the new backend", || connect(from, to, port).is_ok());
+    }
+}
+
+#[test]
+fn session_affinity_lets_one_port_reach_a_backend_twice() {
+    let cluster = Topology::web_service("sessionAffinity: ClientIP, ");
+    let [app, near, _] = &cluster.pods;
+    cluster.set_backends(&[near]);
+    for from in [&app.namespace, &cluster.nodes[0].namespace] {
+        wait_for("the backend", || {
+            probe_addresses(from, SERVICE[0], 80).is_some_and(|(server, _)| server == near.v4())
+        });
+        let _direct = connect(from, &near.v4(), 8080).expect("a connection to the pod");
+        connect(from, SERVICE[0], 80).expect("a connection to the Service");
     }
 }

@@ -3,7 +3,7 @@
 mod parity;
 mod rig;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ fn services_without_backends_are_left_to_nftables() {
     let pod = pod(&mut bed, "pod");
     let mut sockets = node(&bed, "a", &[&pod], &services(&[]));
     assert!(!is_load_balanced(&pod));
-    sockets.set(&services_with(&[], None, NoBackendAction::Dropped));
+    sockets.set(&services_with(&[], NoBackendAction::Dropped));
     assert!(!is_load_balanced(&pod));
     sockets.set(&services(&[1]));
     assert!(is_load_balanced(&pod));
@@ -156,34 +156,6 @@ fn least_connections_balances_and_counts_until_close() {
     assert_eq!(remove_attachments(&balanced.pins).ok(), Some(4));
 }
 
-#[test]
-fn with_affinity_a_client_stays_with_its_backend() {
-    let mut bed = Testbed::new();
-    let pod = pod(&mut bed, "pod");
-    let lasting =
-        |backends: &[u8], time| services_with(backends, Some(time), NoBackendAction::Refused);
-    let mut sockets = node(&bed, "a", &[&pod], &lasting(&[1, 2, 3], 600));
-    let backends_reached =
-        || -> BTreeSet<u8> { in_netns(&pod, || (0..40).map(|_| probe_tcp(SERVICE[0])).collect()) };
-    let first = backends_reached();
-    let one = *first.first().expect("a reply");
-    assert_eq!(first.len(), 1, "{first:?}");
-    // Changes to other backends do not move the client.
-    let other = one % 3 + 1;
-    sockets.set(&lasting(&[one, other], 600));
-    assert_eq!(backends_reached(), first);
-    sockets.set(&lasting(&[other], 600));
-    assert_eq!(backends_reached(), BTreeSet::from([other]));
-    // Affinity expires after its timeout.
-    sockets.set(&lasting(&[1, 2, 3], 1));
-    let mut later = BTreeSet::new();
-    common::wait_for("affinity to expire", || {
-        thread::sleep(Duration::from_millis(1100));
-        later.insert(in_netns(&pod, || probe_tcp(SERVICE[0])));
-        later.len() >= 2
-    });
-}
-
 /// Imitates the pins of release 0.3.0's programs for UDP.
 #[test]
 fn a_previous_agents_unused_links_and_maps_are_removed() {
@@ -193,7 +165,7 @@ fn a_previous_agents_unused_links_and_maps_are_removed() {
     let pin = |name: &str| options(&bed, "a").pins.join(format!("sockets-{name}"));
     let unused = [
         ("link-connect4", "link-sendmsg4"),
-        ("map-clients-1", "map-answers-1"),
+        ("map-peers-1", "map-answers-1"),
     ];
     for (used, unused) in unused {
         std::fs::hard_link(pin(used), pin(unused)).expect("a pin");

@@ -117,9 +117,7 @@ pub fn mechanism(
         Socket | UdpFlows | FastNodePort if service.source_ranges.is_some() => {
             "the Service has loadBalancerSourceRanges"
         }
-        UdpFlows | FastNodePort | Dsr if service.affinity.is_some() => {
-            "the Service has session affinity"
-        }
+        _ if service.affinity.is_some() => "the Service has session affinity",
         Socket if backends().any(|it| it.is_ipv4() != at.address.is_ipv4()) => {
             "a socket cannot change its address family"
         }

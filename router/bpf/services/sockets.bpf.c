@@ -4,7 +4,8 @@
 // Service's, so its packets need no NAT. getpeername() returns the Service's address. Needs
 // Linux 5.8. router/src/bpf/socket_lb.rs mirrors the map types.
 //
-// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend.
+// UDP is left to NAT on packets, because a connected socket cannot be moved to another backend. So
+// is session affinity, because some sockets need DNAT, and a client must have one backend for all.
 #include "lb_connections.h"
 #include "../base/maps.h"
 #include "../base/packet.h"
@@ -12,15 +13,12 @@
 #define MAX_SERVICES 65536
 #define MAX_BACKENDS 262144
 #define MAX_NAMESPACES 16384
-// The capacity of the session affinity map.
-#define MAX_LRU_ENTRIES 32768
 
 #define SOL_SOCKET 1
 #define SO_REUSEADDR 2
 #define SO_REUSEPORT 15
 
 #define ALLOW 1
-#define NSEC_PER_SEC 1000000000ULL
 // The number of attempts to read a Service entry that keeps changing.
 #define MAX_READ_ATTEMPTS 4
 
@@ -35,29 +33,11 @@ struct sock_common {
 struct service_map_entry {
 	__u32 group;
 	__u32 backend_count; // 0: the Service is left to NAT on packets
-	__u32 affinity_secs; // the session affinity timeout, or 0 for none
 };
 
 struct group_index_key {
 	__u32 group;
 	__u32 index;
-};
-
-struct group_member_key {
-	__u32 group;
-	struct l4_addr backend;
-};
-
-struct socket_peer_key {
-	__u64 cookie; // of a network namespace
-	struct l4_addr peer;
-	__u32 zero;
-};
-
-struct affinity_entry {
-	__u64 last_used_ns; // CLOCK_MONOTONIC
-	struct l4_addr backend;
-	__u32 zero;
 };
 
 struct socket_translation {
@@ -72,19 +52,10 @@ DEFINE_MAP_NO_PREALLOC(frontends, BPF_MAP_TYPE_HASH, MAX_SERVICES, struct l4_add
 DEFINE_MAP_NO_PREALLOC(backends, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_index_key,
 		       struct l4_addr);
 
-// The set of backends in each group with session affinity, including those that only drain.
-DEFINE_MAP_NO_PREALLOC(members, BPF_MAP_TYPE_HASH, MAX_BACKENDS, struct group_member_key, __u32);
-
 // The set of network namespaces whose sockets are load-balanced, keyed by cookie.
 DEFINE_MAP_NO_PREALLOC(namespaces, BPF_MAP_TYPE_HASH, MAX_NAMESPACES, __u64, __u32);
 
-// The programs write the maps below. They are pinned, so they survive agent restarts.
-
-// Session affinity: the last backend for each network namespace and Service.
-DEFINE_MAP(clients, BPF_MAP_TYPE_LRU_HASH, MAX_LRU_ENTRIES, struct socket_peer_key,
-	   struct affinity_entry);
-
-// The Service and the backend of a connected socket.
+// The Service and the backend of a connected socket. It is pinned, so it survives agent restarts.
 struct {
 	__uint(type, BPF_MAP_TYPE_SK_STORAGE);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
@@ -143,9 +114,7 @@ static __always_inline bool lookup_service(const struct l4_addr *service,
 	for (int i = 0; entry && i < MAX_READ_ATTEMPTS; i++) {
 		*copy = *entry;
 		entry = bpf_map_lookup_elem(&frontends, service);
-		if (entry && entry->group == copy->group &&
-		    entry->backend_count == copy->backend_count &&
-		    entry->affinity_secs == copy->affinity_secs)
+		if (entry && entry->group == copy->group && entry->backend_count == copy->backend_count)
 			return true;
 	}
 	return false;
@@ -158,18 +127,11 @@ static __always_inline bool netns_is_balanced(struct bpf_sock_addr *ctx)
 	return bpf_map_lookup_elem(&namespaces, &cookie);
 }
 
-static __always_inline bool is_group_member(__u32 group, const struct l4_addr *backend)
-{
-	struct group_member_key key = { .group = group, .backend = *backend };
-
-	return bpf_map_lookup_elem(&members, &key);
-}
-
 // Picks a random backend. With `balances_by_load`, picks two and takes the one with fewer
 // connections from this node. Two choices are enough to keep the load about even (Mitzenmacher,
 // "The Power of Two Choices in Randomized Load Balancing", IEEE TPDS 12, 2001).
-static __always_inline bool select_random_backend(const struct service_map_entry *entry,
-						  struct l4_addr *backend)
+static __always_inline bool select_backend(const struct service_map_entry *entry,
+					   struct l4_addr *backend)
 {
 	struct group_index_key key = {
 		.group = entry->group,
@@ -188,36 +150,6 @@ static __always_inline bool select_random_backend(const struct service_map_entry
 		best = other;
 	*backend = *best;
 	return true;
-}
-
-// Picks the client's last backend, unless the affinity has expired or the backend has left the
-// group. A client is a network namespace.
-static __always_inline bool select_affinity_backend(struct bpf_sock_addr *ctx,
-						    const struct l4_addr *service,
-						    const struct service_map_entry *entry,
-						    struct l4_addr *backend)
-{
-	struct socket_peer_key key = { .cookie = bpf_get_netns_cookie(ctx), .peer = *service };
-	struct affinity_entry *last = bpf_map_lookup_elem(&clients, &key);
-	struct affinity_entry new = { .last_used_ns = bpf_ktime_get_ns() };
-
-	if (last && new.last_used_ns - last->last_used_ns < entry->affinity_secs * NSEC_PER_SEC)
-		new.backend = last->backend;
-	if (!is_group_member(entry->group, &new.backend) &&
-	    !select_random_backend(entry, &new.backend))
-		return false;
-	bpf_map_update_elem(&clients, &key, &new, BPF_ANY);
-	*backend = new.backend;
-	return true;
-}
-
-static __always_inline bool select_backend(struct bpf_sock_addr *ctx, const struct l4_addr *service,
-					   const struct service_map_entry *entry,
-					   struct l4_addr *backend)
-{
-	if (entry->affinity_secs)
-		return select_affinity_backend(ctx, service, entry, backend);
-	return select_random_backend(entry, backend);
 }
 
 // Returns whether another socket can be bound to this one's port. If both got the same backend,
@@ -241,10 +173,7 @@ static __always_inline bool connect_to_service(struct bpf_sock_addr *ctx, bool i
 {
 	struct socket_translation translation = { .service = *service };
 
-	// DNAT would not know the client's session affinity.
-	if (!entry->affinity_secs && may_share_port(ctx))
-		return false;
-	if (!select_backend(ctx, service, entry, &translation.backend))
+	if (may_share_port(ctx) || !select_backend(entry, &translation.backend))
 		return false;
 	// The socket may still have an entry from an earlier connect().
 	bpf_sk_storage_delete(&peers, ctx->sk);

@@ -80,7 +80,7 @@ pub use self::nodeport::{NodePortConnection, NodePortTable};
 pub use self::outcomes::BpfVerdictCounts;
 pub use self::policy::PolicyMaps;
 pub(crate) use self::socket_lb::{
-    GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPrograms, socket_map_pins,
+    GroupIndexKey, L4Addr, ServiceMapEntry, SocketPrograms, socket_map_pins,
 };
 pub use self::steering::ClusterPrefix;
 pub use self::test_run::{BpfTestRunner, TestProgram, TestRunVerdict};

@@ -6,6 +6,7 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use aya::maps::Map;
 use aya::programs::links::FdLink;
@@ -13,7 +14,7 @@ use aya::programs::{CgroupAttachMode, CgroupSockAddr, Program, ProgramError};
 use aya::{Ebpf, EbpfLoader};
 use viaduct_ir::{Frontend, Protocol};
 
-use super::gauges::{LruGauges, MapGauge};
+use super::gauges::MapGauge;
 use super::keys::to_mapped_octets;
 use super::link::replace_program;
 use super::maps::{BpfMap, MirroredHash, RepairMap};
@@ -22,8 +23,6 @@ use super::{failed, format_error_chain};
 use crate::error::RouterError;
 use crate::pins::SOCKET_MAP;
 
-/// The maps that are pinned so that they survive agent restarts.
-const PINNED_MAPS: [&str; 2] = ["clients", "peers"];
 /// The version of the BPF map layouts, which is part of each pinned map's name. Increment it when a
 /// map's layout changes, so that the next agent starts with empty maps.
 const LAYOUT_VERSION: u32 = 1;
@@ -35,7 +34,7 @@ const BATCH_SIZE: usize = 1024;
 /// Returns the name and the versioned pin of each map that the programs keep in `pins`.
 pub(crate) fn socket_map_pins(pins: &Path, counts: bool) -> Vec<(&'static str, PathBuf)> {
     let counting = COUNTING_MAPS.into_iter().filter(|_| counts);
-    let maps = PINNED_MAPS.into_iter().chain(counting);
+    let maps = ["peers"].into_iter().chain(counting);
     let pin = |map| pins.join(format!("{SOCKET_MAP}{map}-{LAYOUT_VERSION}"));
     maps.map(|map| (map, pin(map))).collect()
 }
@@ -74,18 +73,14 @@ impl L4Addr {
     }
 }
 
-/// The backend group and session affinity of a Service address (`struct service_map_entry`).
+/// The backend group of a Service address (`struct service_map_entry`).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServiceMapEntry {
     pub(crate) group: u32,
     pub(crate) backends: u32,
-    /// The session affinity timeout in seconds, or 0 for none.
-    pub(crate) affinity: u32,
 }
-bpf_struct! { ServiceMapEntry = service_map_entry {
-    group, backends: backend_count, affinity: affinity_secs
-} }
+bpf_struct! { ServiceMapEntry = service_map_entry { group, backends: backend_count } }
 
 /// A map key made of a backend group ID and an index within the group (`struct group_index_key`).
 #[repr(C)]
@@ -96,21 +91,12 @@ pub(crate) struct GroupIndexKey {
 }
 bpf_struct! { GroupIndexKey = group_index_key { group, number: index } }
 
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct GroupMemberKey {
-    pub(crate) group: u32,
-    pub(crate) backend: L4Addr,
-}
-bpf_struct! { GroupMemberKey = group_member_key { group, backend } }
-
 /// The loaded socket load balancing programs and their maps.
 pub(crate) struct SocketPrograms {
     ebpf: Ebpf,
-    _gauges: LruGauges,
+    _gauge: Option<Arc<MapGauge>>,
     pub(crate) frontends: MirroredHash<L4Addr, ServiceMapEntry>,
     pub(crate) backends: MirroredHash<GroupIndexKey, L4Addr>,
-    pub(crate) members: MirroredHash<GroupMemberKey, u32>,
     pub(crate) namespaces: MirroredHash<u64, u32>,
     /// The number of connections from this node to each backend. Only the eBPF programs update the
     /// counts.
@@ -146,7 +132,6 @@ impl SocketPrograms {
             .override_global("has_mptcp", &has_mptcp, true)
             .map_max_entries("frontends", services)
             .map_max_entries("backends", backends)
-            .map_max_entries("members", backends)
             .map_max_entries("connections", backends);
         for (map, pin) in socket_map_pins(pins, balance) {
             loader.map_pin_path(map, pin);
@@ -167,15 +152,16 @@ impl SocketPrograms {
             };
             result.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;
         }
-        let mut gauges = MapGauge::of_lru_maps(&ebpf, "socket_lb");
-        if balance && let Some(Map::HashMap(map)) = ebpf.map("connections") {
-            gauges.extend(MapGauge::counted("socket_lb/connections", map.fd().as_fd()));
-        }
+        let gauge = match ebpf.map("connections") {
+            Some(Map::HashMap(map)) if balance => {
+                MapGauge::counted("socket_lb/connections", map.fd().as_fd())
+            }
+            _ => None,
+        };
         Ok(Self {
-            _gauges: gauges,
+            _gauge: gauge,
             frontends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/frontends")?,
             backends: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/backends")?,
-            members: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/members")?,
             namespaces: MirroredHash::from_ebpf(&mut ebpf, "socket_lb/namespaces")?,
             connections: BpfMap::from_ebpf(&mut ebpf, "connections")?,
             ebpf,
@@ -232,9 +218,8 @@ impl SocketPrograms {
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Returns the number of entries reverted.
     pub(crate) fn repair(&mut self) -> usize {
-        let maps: [&mut dyn RepairMap; 4] = [
+        let maps: [&mut dyn RepairMap; 3] = [
             &mut self.backends,
-            &mut self.members,
             &mut self.frontends,
             &mut self.namespaces,
         ];
@@ -243,12 +228,7 @@ impl SocketPrograms {
 
     /// Returns a message for each BPF map whose contents differ from the desired contents.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let maps: [&dyn RepairMap; 4] = [
-            &self.backends,
-            &self.members,
-            &self.frontends,
-            &self.namespaces,
-        ];
+        let maps: [&dyn RepairMap; 3] = [&self.backends, &self.frontends, &self.namespaces];
         maps.iter().filter_map(|map| map.problem()).collect()
     }
 }

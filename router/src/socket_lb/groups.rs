@@ -1,9 +1,27 @@
 //! Writes backend groups to the socket load balancing maps.
 
-use super::desired::BackendGroup;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use viaduct_ir::Protocol;
+
 use crate::backend_groups::BpfBackendGroup;
-use crate::bpf::{GroupIndexKey, GroupMemberKey, L4Addr, ServiceMapEntry, SocketPrograms};
+use crate::bpf::{GroupIndexKey, L4Addr, ServiceMapEntry, SocketPrograms};
 use crate::error::RouterError;
+
+/// The backends of one or more Service addresses.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BackendGroup {
+    pub(super) protocol: Protocol,
+    pub(super) backends: Arc<[SocketAddr]>,
+}
+
+impl BackendGroup {
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = L4Addr> {
+        let backends = self.backends.iter();
+        backends.map(|backend| L4Addr::new(*backend, self.protocol))
+    }
+}
 
 impl BpfBackendGroup for BackendGroup {
     type Programs = SocketPrograms;
@@ -13,9 +31,6 @@ impl BpfBackendGroup for BackendGroup {
         for (key, backend) in backend_entries(self, group_id) {
             programs.backends.set(key, backend, doing)?;
         }
-        for member in member_keys(self, group_id) {
-            programs.members.set(member, 1, doing)?;
-        }
         Ok(())
     }
 
@@ -23,16 +38,12 @@ impl BpfBackendGroup for BackendGroup {
         for (key, _) in backend_entries(self, group_id) {
             let _ = programs.backends.unset(&key, "");
         }
-        for member in member_keys(self, group_id) {
-            let _ = programs.members.unset(&member, "");
-        }
     }
 
     fn link(&self, id: u32, at: L4Addr, programs: &mut SocketPrograms) -> Result<(), RouterError> {
         let entry = ServiceMapEntry {
             group: id,
             backends: u32::try_from(self.backends.len()).unwrap_or(u32::MAX),
-            affinity: self.affinity,
         };
         (programs.frontends).set(at, entry, "cannot write a Service to its BPF map")
     }
@@ -40,13 +51,6 @@ impl BpfBackendGroup for BackendGroup {
     fn unlink(at: L4Addr, programs: &mut SocketPrograms) {
         let _ = programs.frontends.unset(&at, "");
     }
-}
-
-/// Returns the keys by which the programs find a client's last backend, for session affinity.
-fn member_keys(backends: &BackendGroup, group: u32) -> impl Iterator<Item = GroupMemberKey> {
-    let is_sticky = backends.affinity > 0;
-    let members = backends.members().filter(move |_| is_sticky);
-    members.map(move |backend| GroupMemberKey { group, backend })
 }
 
 fn backend_entries(

@@ -5,7 +5,6 @@
 //! the Service address. Kernel NAT handles the frontends that are not in the maps.
 
 mod cgroup;
-mod desired;
 mod groups;
 mod links;
 mod redirects;
@@ -15,11 +14,12 @@ use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use viaduct_ir::{Frontend, Services};
 
-use self::desired::BackendGroup;
+use self::groups::BackendGroup;
 pub use self::redirects::find_redirect_rules;
 use crate::backend_groups::BackendGroupRegistry;
 use crate::bpf::SocketPrograms;
@@ -140,7 +140,10 @@ impl SocketLb {
         let mut changes = SocketLbChanges::default();
         for (frontend, _, now) in viaduct_ir::changes(&previous, services) {
             let at = frontend.into();
-            let new = now.map(|it| BackendGroup::new(frontend.protocol, it));
+            let new = now.map(|it| BackendGroup {
+                protocol: frontend.protocol,
+                backends: Arc::clone(&it.backends),
+            });
             let old = self.groups.installed.get(&at);
             if old.is_some_and(|old| Some(old) == new.as_ref()) {
                 continue;

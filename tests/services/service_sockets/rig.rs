@@ -114,14 +114,10 @@ pub(super) fn udp_socket_for(destination: &str) -> UdpSocket {
 
 /// Returns a dual-stack TCP and UDP Service with these backends.
 pub(super) fn services(backends: &[u8]) -> Services {
-    services_with(backends, None, NoBackendAction::Refused)
+    services_with(backends, NoBackendAction::Refused)
 }
 
-pub(super) fn services_with(
-    backends: &[u8],
-    affinity: Option<u64>,
-    no_backend: NoBackendAction,
-) -> Services {
+pub(super) fn services_with(backends: &[u8], no_backend: NoBackendAction) -> Services {
     let mut services = Services::new();
     for (at, v6) in SERVICE.into_iter().zip([false, true]) {
         let at: SocketAddr = at.parse().expect("an address");
@@ -133,7 +129,7 @@ pub(super) fn services_with(
             local_backends: Arc::default(),
             external: ExternalBackends::Same,
             source_ranges: None,
-            affinity: affinity.map(Duration::from_secs),
+            affinity: None,
             no_backend,
             virtual_address: true,
             node_port: false,

@@ -74,7 +74,7 @@ fn each_mechanism_takes_only_what_it_can_serve() {
     assert_kept("", |it| it.2.backends = Arc::default());
     assert_kept("", |it| it.2.fallback = backends(&["10.244.2.0:53"]));
     assert_kept("D", |it| it.2.source_ranges = Some(Arc::default()));
-    assert_kept("S", |it| it.2.affinity = Some(Duration::from_secs(1)));
+    assert_kept("", |it| it.2.affinity = Some(Duration::from_secs(1)));
     assert_kept("S", |it| it.2.virtual_address ^= true);
     assert_kept("SU", |it| it.2.external = ExternalBackends::Only([].into()));
     assert_kept("D", |it| it.2.backends = backends(&["[fd00::1]:80"]));
