@@ -185,6 +185,7 @@ KERNEL_FEATURES = {
     ("conntrack kfuncs", "6.6"): (
         "services::mechanisms::explain_names_the_mechanism_that_serves_a_pod",
         "services::udp_flows::",
+        "datapath::flow_table::capacity::a_query_to_a_service",
         "datapath::flow_table::capacity::a_reused_port",
         "datapath::flow_table::capacity::evicted_queries",
     ),

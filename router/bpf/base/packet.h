@@ -18,6 +18,7 @@
 #define AF_INET 2
 #define AF_INET6 10
 
+#define MIN(a, b) ((a) < (b) ? (a) : (b))
 #define MAX(a, b) ((a) > (b) ? (a) : (b))
 
 #define VLAN_VID_MASK 0x0fff

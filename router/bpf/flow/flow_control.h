@@ -8,9 +8,12 @@
 
 #include "../services/nodeport.h"
 #include "../policy/policy.h"
+#include "../workers/flow_handover.h"
 
 // These constants and types must match router/src/bpf/flow_table.rs.
 #define MAX_COMMANDS 14
+// `STALE_AFTER` of flow_eviction.rs, in seconds.
+#define STALE_TIMEOUT 5
 
 enum flow_operation {
 	FLOW_DRAIN, // subtracts the counters of `entry`
@@ -20,7 +23,7 @@ enum flow_operation {
 	FLOW_MARK_SHARE, // merges `generation` and `opened_ns` of `entry` into its `struct flow_share`
 	FLOW_REMOVE, // deletes an entry of nodeport.h
 	FLOW_ADD, // adds `entry` as it is, unless `tuple` has one
-	FLOW_IMPORT, // adds an open flow from the source of `tuple`, with the owner of `entry`
+	FLOW_ALLOW, // adds a flow from the source of `tuple` that policies allow, for benchmarks
 	FLOW_SET_NAT, // copies the NAT of `entry` for the packets with `tuple`
 };
 
@@ -49,6 +52,31 @@ static __always_inline void sweep_end(struct flow_entry *entry, const struct flo
 		end->alias_port = 0;
 }
 
+// Returns whether `entry` has the NAT of a UDP query's replies, and one of them is outstanding. The
+// fast path counts requests only in the flow's other entry, which hands its count over first.
+static __always_inline bool awaits_reply(struct flow_entry *entry)
+{
+	struct flow_entry *other;
+	struct flow_end *client;
+	struct flow_ref ref;
+	__u8 requests;
+
+	if (!entry->has_nat || !entry->is_unmanaged)
+		return false;
+	init_flow_ref(&ref, &entry->nat_tuple);
+	other = bpf_map_lookup_elem(&flow_table, &ref.key);
+	if (!entry->is_reply) {
+		requests = MIN(entry->ends[entry->client & 1].stage, STAGE_READY);
+		client = other ? own_end(other, &ref) : 0;
+		if (client && client->stage < requests)
+			client->stage = requests;
+		return false;
+	}
+	requests = MAX(entry->ends[entry->client & 1].stage, other ? other_end(other, &ref)->stage : 0);
+	return MIN(requests, STAGE_READY) > entry->ends[!entry->client].stage &&
+	       !is_older(last_active_ns(entry), coarse_now_ns(), STALE_TIMEOUT);
+}
+
 static __always_inline void sweep_flow(struct flow_usage *usage, struct flow_entry *entry,
 				       const struct flow_command *command)
 {
@@ -63,13 +91,17 @@ static __always_inline void sweep_flow(struct flow_usage *usage, struct flow_ent
 	if (command->operation == FLOW_DRAIN || entry->ends[0].alias_port || entry->ends[1].alias_port ||
 	    last_active_ns(entry) > last_active_ns(&command->entry))
 		return;
+	if (command->operation == FLOW_EVICT && awaits_reply(entry))
+		return;
 	if (command->operation == FLOW_EVICT && entry->owner == OWNER_DNAT &&
 	    command->tuple.protocol == IPPROTO_UDP) {
 		struct flow_tuple reply = command->tuple;
 
 		if (!entry->client)
 			reverse_tuple(&reply, &command->tuple);
-		bpf_map_push_elem(&evicted_flows, &reply, BPF_EXIST);
+		// The requests of a flow that the kernel has opened are not counted.
+		if (entry->is_unmanaged)
+			bpf_map_push_elem(&evicted_flows, &reply, BPF_EXIST);
 		get_share(usage, entry->share)->uses_conntrack = coarse_now_ns() >> EVICTION_TIME_SHIFT;
 	}
 	remove_entry(&command->tuple, entry->share);
@@ -91,24 +123,11 @@ static __always_inline void mark_share(struct flow_usage *usage, const struct fl
 	share->overflow_ns = MAX(share->overflow_ns, marks->opened_ns);
 }
 
-static __always_inline void import_flow(struct flow_entry *entry, const struct flow_command *command,
-					__u32 client)
+static __always_inline void allow_flow(struct flow_entry *entry, __u32 client)
 {
-	if (command->entry.validated_ns)
-		store_verdict(entry, 0, client, command->entry.validated_ns);
-	// The programs or an earlier pass have recorded this flow.
-	if ((entry->ends[0].state || entry->ends[1].state) &&
-	    (entry->owner == OWNER_DNAT || entry->owner == command->entry.owner))
-		return;
-	entry->owner = command->entry.owner;
-	entry->client = client;
-	if (!is_closed(entry))
-		entry->ends[0].state = entry->ends[1].state = END_OPEN;
-	// A UDP flow may be a stream.
-	entry->ends[0].last_ns = coarse_now_ns();
-	entry->opened_ns -= 2 * UDP_STREAM_NS;
-	if (entry->owner >= OWNER_CONNTRACK)
-		set_uses_conntrack(command->tuple.saddr);
+	store_verdict(entry, 0, client, coarse_now_ns());
+	entry->ends[0].state = entry->ends[1].state = END_OPEN;
+	entry->ends[0].last_ns = entry->validated_ns;
 }
 
 static __always_inline void set_nat(struct flow_entry *entry, const struct flow_entry *nat, __u32 end)
@@ -147,14 +166,14 @@ __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 	}
 	if (command.operation == FLOW_REMOVE)
 		return !remove_nodeport_entry(&command.tuple, &ref);
-	if (command.operation >= FLOW_IMPORT)
+	if (command.operation >= FLOW_ALLOW)
 		init_flow_ref(&ref, &command.tuple);
 	else
 		ref.key = command.tuple;
 	entry = bpf_map_lookup_elem(&flow_table, &ref.key);
 	if (command.operation == FLOW_ADD)
 		return !entry && !store_entry(usage, &ref.key, &command.entry);
-	if (command.operation < FLOW_IMPORT) {
+	if (command.operation < FLOW_ALLOW) {
 		if (entry && command.operation == FLOW_END)
 			end_flow(entry);
 		else if (entry)
@@ -162,15 +181,15 @@ __noinline int run_flow_command(struct __sk_buff *skb, __u32 offset)
 		return 0;
 	}
 	// External clients get the host's share.
-	if (command.operation == FLOW_IMPORT)
+	if (command.operation == FLOW_ALLOW)
 		command.entry.share = share_index(command.tuple.saddr, command.tuple.protocol);
 	else
 		note_nat_ports(&command.tuple);
 	entry = entry ?: insert_flow(&ref, &command.entry);
 	if (!entry)
 		return 1;
-	if (command.operation == FLOW_IMPORT)
-		import_flow(entry, &command, ref.end);
+	if (command.operation == FLOW_ALLOW)
+		allow_flow(entry, ref.end);
 	else
 		set_nat(entry, &command.entry, ref.end);
 	return 0;

@@ -83,7 +83,7 @@ pub(super) enum FlowOperation {
     MarkShare,
     Remove,
     Add,
-    Import,
+    Allow,
     SetNat,
 }
 

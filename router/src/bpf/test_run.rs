@@ -12,7 +12,7 @@ use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_ir::{PolicyTables, Protocol};
 
-use super::flow_entry::{FlowEntry, FlowTuple, OWNER_FLOW_TABLE};
+use super::flow_entry::{FlowEntry, FlowTuple};
 use super::flow_table::{FlowOperation, FlowTable};
 use super::keys::{DeviceEntry, PrefixKey, VtepKey};
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
@@ -168,12 +168,8 @@ impl BpfTestRunner {
     /// # Errors
     /// Fails if the map entry cannot be written.
     pub fn permit(&mut self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-        let entry = FlowEntry {
-            owner: OWNER_FLOW_TABLE,
-            validated_ns: coarse_now().0,
-            ..FlowEntry::default()
-        };
-        let command = FlowOperation::Import.on(FlowTuple::new(Protocol::Udp, from, to), &entry);
+        let tuple = FlowTuple::new(Protocol::Udp, from, to);
+        let command = FlowOperation::Allow.on(tuple, &FlowEntry::default());
         self.flows.run(&[command]).map(drop)
     }
 

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use viaduct_api::flows::Flows;
@@ -214,5 +214,37 @@ fn evicted_queries_make_room_in_a_crowded_conntrack_table() {
         }
         let entries = node.run(&format!("conntrack -L -p udp -d {}", service.ip()));
         entries.lines().count() + 100 < usize::from(ports.start - 10_000)
+    });
+}
+
+/// A resolver sends its A and AAAA queries from one port.
+#[test]
+fn a_query_to_a_service_stays_until_its_last_reply() {
+    let cluster = Cluster::start_with(None, &[("VIADUCT_TEST_MAP_ENTRIES", "1024")]);
+    let [client, _, _, far] = &cluster.0.pods;
+    let service = socket_address(SERVICES[1][0], PORT);
+    let query = |port| {
+        let server = (far.namespace).flow(Udp, socket_address(&client.v4(), port), PORT);
+        let client = client.namespace.flow(Udp, service, port);
+        let pair = Pair([server, client].map(|it| it.unwrap().socket));
+        pair.send_from(1);
+        pair
+    };
+    // A flow without a reply is stale after five seconds, which a busy host can take.
+    let mut ports = (10_000..).step_by(200);
+    wait_for("a round of under five seconds", || {
+        let started = Instant::now();
+        let first = ports.next().unwrap();
+        let pending = query(first);
+        pending.send_from(1);
+        pending.send_from(0);
+        (first + 1..first + 200).for_each(|port| query(port).send_from(0));
+        wait_for("a later query's eviction", || {
+            !cluster.is_in_table(first + 1)
+        });
+        let has_stayed = cluster.is_in_table(first);
+        let is_conclusive = started.elapsed() < Duration::from_secs(5);
+        assert!(has_stayed || !is_conclusive);
+        has_stayed
     });
 }
