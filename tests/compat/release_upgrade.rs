@@ -1,11 +1,19 @@
 //! Upgrades running nodes from the release that `./dev test mixed` builds.
 
+use std::fs;
 use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use viaduct_api::ports::PortState;
 
-use crate::common::{AgentSetup, Node, Pod, SERVICE, Testbed, VtepAnnotation, wait_for};
+use super::config::convert;
+use crate::common::{
+    AgentSetup, Node, Pod, SERVICE, SystemdMachine, Testbed, VtepAnnotation, run_ok, vtep_mac,
+    wait_for,
+};
+use crate::tooling::package::build_package;
 
 /// Returns a Service with `far` as its backend, and a policy that denies pings to both pods.
 fn objects(bed: &Testbed, [app, far]: &[Pod; 2]) -> String {
@@ -112,5 +120,73 @@ fn a_node_of_the_release_keeps_its_service_and_policy_connections() {
         });
         check();
     }
+    assert_eq!(streams[2].lost(), 0);
+}
+
+/// Packages the released programs with the release's own scripts. Returns the package's path.
+fn build_released_deb(directory: &Path) -> String {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    let script = r#"git -C "$0" archive 301a4f9d deploy examples LICENSE-MIT | tar -x &&
+        DPKG_DEB_COMPRESSOR_TYPE=none deploy/debian/build.sh "${1%/*}" ."#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, env!("CARGO_MANIFEST_DIR"), &released]);
+    run_ok(shell.current_dir(directory)).trim().to_owned()
+}
+
+#[test]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
+fn dpkg_upgrades_the_release_under_traffic() {
+    let mut bed = Testbed::new();
+    let [node, peer] = [1, 2].map(|n| bed.node(n, 1));
+    let [app, far] = [bed.pod(&node, "app", 2), bed.pod(&peer, "far", 2)];
+    let _peer = bed.agent(&peer, &[&far], &[(1, &vtep_mac(1))], "");
+    let machine = SystemdMachine::start(&bed, node);
+    let directory = bed.directory.path();
+    machine.copy(build_released_deb(directory).as_ref(), "/root/old.deb");
+    machine.copy(&build_package(directory), "/root/new.deb");
+    let configure = |text: &str| {
+        let file = directory.join("machine.toml");
+        fs::write(&file, text).expect("a file");
+        machine.copy(&file, "/etc/viaduct/viaduct.toml");
+    };
+    let config = format!(
+        "[underlay]\ninterface = 'eth0'\n[workers]\nmax_ports = 16\n[slow_path]\nmasquerade = true\n\
+         [[networks]]\nname = 'default'\nvni = 1\nvtep_mac = '{}'\n\
+         pod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n\
+         [[pods]]\ninterface = '{}'\naddresses = ['{}']\n\
+         [[routes]]\nprefixes = ['10.244.2.0/24']\nvtep = '192.0.2.2'\nvtep_mac = '{}'\n",
+        vtep_mac(1),
+        app.interface,
+        app.v4(),
+        vtep_mac(2),
+    );
+    machine.run("dpkg --install /root/old.deb");
+    configure(&config);
+    machine.run("systemctl start viaduct");
+    app.namespace.await_ping(&far.v4());
+    let streams = [
+        app.tcp_stream(&far, &far.v4(), 8001),
+        far.tcp_stream(&app, &app.v4(), 8002),
+        app.udp_stream(&far, &far.v4(), 8000, 100),
+    ];
+    let check = || {
+        for stream in &streams {
+            stream.await_progress();
+        }
+    };
+    check();
+
+    let released = machine.unit_property("MainPID");
+    assert!(!machine.succeeds("dpkg --install /root/new.deb"));
+    assert_eq!(machine.unit_property("MainPID"), released);
+    check();
+    configure(&convert(&config));
+    machine.run("dpkg --configure viaduct");
+    assert_ne!(machine.unit_property("MainPID"), released);
+    wait_for("the new agent to be ready", || {
+        machine.unit_property("StatusText") == "ready"
+    });
+    assert!(machine.run("viaduct status").starts_with("ready\n"));
+    check();
     assert_eq!(streams[2].lost(), 0);
 }

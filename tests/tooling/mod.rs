@@ -6,6 +6,6 @@ mod demo;
 mod installed;
 mod kernel_pktgen;
 mod leftovers;
-mod package;
+pub(crate) mod package;
 mod pktgen;
 mod runner;
