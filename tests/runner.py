@@ -47,10 +47,8 @@ VARIANTS = {
         "tests/fuzz/tests/hooks",
     ],
     # Other attach modes: see `TestAttachMode` in tests/common.
-    "VIADUCT_TEST_HOOKS=xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6", "audit_shows"],
-    "VIADUCT_TEST_HOOKS=af-xdp": [*CORE, "networks", "audit_shows"],
+    "VIADUCT_TEST_HOOKS=af-xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6", "audit_shows"],
     "VIADUCT_TEST_HOOKS=tc": CORE,
-    "VIADUCT_TEST_HOOKS=xdp-underlay": ["antispoof", "exceptions", "failover"],
     "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
 }
 # The tests that only `all` runs. Here and in EXCLUSIVE, an entry is the start of a name.
@@ -83,7 +81,7 @@ SLOW_TESTS = (
     "diagnostics::kubectl::map::reopened_page",
     # They need the whole machine.
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
-    "pods::bandwidth_limits::workers_and_qdiscs_share_one_rate",
+    "pods::bandwidth_limits::traffic_with_pods_and_hosts_shares_one_rate",
     "pods::source_grants::grants_hold_in_the_other_attach_modes",
     "benches/compare/tests/compare::",
     "manual::af_xdp::pinned_workers",
@@ -129,7 +127,7 @@ EXCLUSIVE = (
     "af_xdp::fairness::",
     "pods::bandwidth_limits::pods_send_and_receive_at_their_rates",
     "pods::bandwidth_limits::workers_keep_one_rate_together",
-    "pods::bandwidth_limits::workers_and_qdiscs_share_one_rate",
+    "pods::bandwidth_limits::traffic_with_pods_and_hosts_shares_one_rate",
     "datapath::packet_order::",
     # Their first entries expire if filling the table takes two minutes.
     "services::conntrack_quota::full_table_of_closed",
@@ -154,7 +152,6 @@ KERNEL_FEATURES = {
     ),
     ("VLAN tags in XDP", "6.8"): ("datapath::offloads::ingress_offloads_match",),
     ("tcx", "6.6"): (
-        "agent::start::foreign_xdp_program",
         "benches/compare/tests/compare::all_systems",
         "benches/compare/tests/compare::measures_multiple_pods",
         "datapath::clsact::containers_start_with_filters",
@@ -194,7 +191,6 @@ KERNEL_FEATURES = {
         "datapath::jumbo::bandwidth_limits",
         "datapath::jumbo::no_size",
         "datapath::jumbo::workers",
-        "datapath::jumbo::xdp",
     ),
 }
 # Checks that need a build of their own.

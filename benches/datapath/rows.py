@@ -56,7 +56,6 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "policy": partial(ViaductCluster, isolated=True),
     "rules": partial(ViaductCluster, isolated=True, rules=1000),
     "xsk": AfXdpCluster,
-    "sockets": partial(AfXdpCluster, settings='underlay.hook = "xdp"\nebpf.pods = "xsk"'),
     "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "big-tcp": partial(ViaductCluster, settings="underlay.big_tcp = true"),
@@ -106,16 +105,15 @@ class Case:
 
 
 BOUNDS = ("minimal-kfuncs", "minimal-map", "minimal", "native", "veth")
-WORKERS = ("sockets", "xsk")
 PODS = ("baseline", "viaduct", "policy", "baseline-policy", "large")
 EXTERNAL_CLIENTS = ("fast-external", "kernel-external", "viaduct-external", "baseline-external")
 # The order of one round. Cases that form a ratio are close in time, so that drift cancels out.
 CASES = [
-    *(Case(CONNECTIONS, it) for it in (*BOUNDS, *WORKERS, "kernel", "no-flows", *PODS, "rules")),
+    *(Case(CONNECTIONS, it) for it in (*BOUNDS, "xsk", "kernel", "no-flows", *PODS, "rules")),
     *(Case(CLUSTER_IP_CONNECTIONS, it) for it in ("kernel", "viaduct", "baseline")),
     *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
-    *(Case(UDP, it) for it in (*BOUNDS, *WORKERS, "kernel", *PODS)),
-    *(Case(TCP, it) for it in (*BOUNDS, *WORKERS, "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
+    *(Case(UDP, it) for it in (*BOUNDS, "xsk", "kernel", *PODS)),
+    *(Case(TCP, it) for it in (*BOUNDS, "xsk", "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
     *(Case(workload, it) for workload in (TCP_NO_TSO, REQUESTS) for it in ("veth", "kernel", "viaduct")),
     *(Case(workload, it) for workload in (BPF_CONNECTIONS, BPF_UDP) for it in ("baseline", "viaduct")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
@@ -184,8 +182,6 @@ OVS = Comparison("AF_XDP mode, against Open vSwitch", "viaduct-xsk", "ovs")
 OVS_BUSY = Comparison(OVS.title, "viaduct-busy", "ovs")
 WORKERS_POLICY = Comparison("AF_XDP mode: under a policy, against none", "viaduct-policy", "viaduct-xsk")
 WORKERS_SERVICE = Comparison("AF_XDP mode: to a ClusterIP, against a pod IP", "viaduct-service", "viaduct-xsk")
-SOCKETS = Comparison('AF_XDP mode, against ebpf.pods = "xsk"', "xsk", "sockets")
-SOCKETS_FRAMES = Comparison(SOCKETS.title, "viaduct-xsk", "viaduct-sockets")
 DPDK = Comparison("memif, against Open vSwitch with DPDK; a memif port stands in for the NIC", "memif", "ovs-dpdk")
 DPDK_VETH = Comparison("memif, against Open vSwitch with DPDK; AF_XDP on a veth", "memif", "ovs-dpdk-veth")
 MEMIF_POLICY = Comparison("memif: under a policy, against none", "memif-policy", "memif")
@@ -268,10 +264,9 @@ CHURN_ROWS = [
 # Rows that explain the design and have no aim. They run only if --rows selects them.
 DESIGN_ROWS = [
     Row(f"design-{name}-{workload.name}", title, workload, comparison)
-    for name, comparison in (("minimal", MINIMAL), ("overhead", OVERHEAD), ("kfuncs", KFUNCS), ("sockets", SOCKETS))
+    for name, comparison in (("minimal", MINIMAL), ("overhead", OVERHEAD), ("kfuncs", KFUNCS))
     for title, workload in (("New connections", CONNECTIONS), ("TCP, one flow", TCP), ("One-way UDP, 64 bytes", UDP))
 ]
-DESIGN_ROWS += frame_rows("design-sockets", SOCKETS_FRAMES, [None] * 2)
 DESIGN_ROWS += [
     Row(f"design-queries-{name}", "New UDP flows to a ClusterIP", SERVICE_QUERIES, comparison)
     for name, comparison in (("kernel", KERNEL), ("policy", POLICY), ("netfilter", FIRST_DATAGRAM))

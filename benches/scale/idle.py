@@ -116,8 +116,7 @@ def measure_default_mode() -> None:
 
 def benchmark() -> None:
     measure_default_mode()
-    measure_two_workers('ebpf.pods = "xsk"', 2, 'underlay.hook = "xdp"\nebpf.pods = "xsk"')
-    measure_two_workers("AF_XDP mode", 3, "af_xdp.enabled = true", AF_XDP_AIM_MB)
+    measure_two_workers("AF_XDP mode", 2, "af_xdp.enabled = true", AF_XDP_AIM_MB)
 
 
 if __name__ == "__main__":

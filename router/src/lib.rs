@@ -40,7 +40,6 @@ mod netlink;
 mod netns;
 mod observer;
 mod pins;
-mod rate_limit;
 mod router;
 mod socket_lb;
 mod sys;
@@ -78,8 +77,8 @@ pub use frame::Frame;
 pub use observer::{Observer, ObserverWaker, WallClock};
 pub use pins::{attached_program_ids, remove_attachments};
 pub use router::{
-    AttachHook, AttachedInterface, DatapathChoice, FallbackReason, PodAttachment, RetiredCounters,
-    Router, RouterOptions, TcRole, UpcallVeths, WorkerHealth, WorkerLiveness, WorkerPool,
+    AttachHook, AttachedInterface, Attachment, DatapathChoice, FallbackReason, PodAttachment,
+    RetiredCounters, Router, RouterOptions, UpcallVeths, WorkerHealth, WorkerLiveness, WorkerPool,
     may_support_zero_copy, xdp_obstacle,
 };
 pub use socket_lb::{
@@ -95,4 +94,3 @@ pub use tun::check_tun;
 #[doc(hidden)]
 pub use worker::HandoffPair;
 pub use worker::drop_samples::DropSample;
-pub use xsk::max_mtu;

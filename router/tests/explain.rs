@@ -3,7 +3,7 @@
 mod fixture;
 
 use fixture::{HEADROOM, PORT, chunk, updates};
-use viaduct_fib::{BandwidthLimits, FibPublisher, FibReader, FibUpdate, RateLimit};
+use viaduct_fib::{BandwidthLimits, FibPublisher, FibReader, FibUpdate};
 use viaduct_router::{
     DropReason, Exception, FastPathMiss, FastPathMode, ForwardingPrediction, Verdict, explain,
 };
@@ -57,18 +57,14 @@ fn reports_why_the_fast_path_skips_a_packet() {
     assert_eq!(tagged.fast_path, Err(FastPathMiss::VlanTag));
     assert!(matches!(tagged.verdict, Verdict::Send(_)), "{tagged:?}");
 
-    let rate = Some(RateLimit::new(1, 1));
     let limits = BandwidthLimits {
-        from_pod: rate,
-        to_pod: None,
+        from_pod: true,
+        to_pod: false,
     };
     let (_publisher, limited) = node(|port| port.limits = limits);
-    // Repeated dry runs do not charge the rate limit.
-    for _ in 0..3 {
-        let limited = explain_udp(&limited, 1000, same);
-        assert_eq!(limited.fast_path, Err(FastPathMiss::RateLimited));
-        assert!(matches!(limited.verdict, Verdict::Send(_)), "{limited:?}");
-    }
+    let limited = explain_udp(&limited, 1000, same);
+    assert_eq!(limited.fast_path, Err(FastPathMiss::RateLimited));
+    assert!(matches!(limited.verdict, Verdict::Send(_)), "{limited:?}");
     let (_publisher, policed) = node(|port| port.policy_enforced = true);
     let policed = explain_udp(&policed, 100, same);
     assert_eq!(policed.fast_path, Err(FastPathMiss::Policy));

@@ -354,21 +354,6 @@ fn fib_change_invalidates_the_cache() {
     ));
 }
 
-#[test]
-fn flows_of_rate_limited_pods_are_not_cached() {
-    let (mut publisher, reader) = node(1, true);
-    let mut port = *reader.load().port(PORT).unwrap();
-    port.limits.from_pod = Some(viaduct_fib::RateLimit::new(8000, 8000));
-    publisher
-        .apply(FibUpdate::PutPort { id: PORT, port })
-        .unwrap();
-    publisher.publish().unwrap();
-    let mut state = WorkerState::new(64);
-    let packet = from_pod([10, 244, 1, 2], [10, 244, 2, 2], 30);
-    assert_eq!(compare(&reader, &mut state, &packet), 2, "not kept");
-    assert_eq!(compare(&reader, &mut state, &ipv6_from_pod(1, 2, 30)), 2);
-}
-
 /// Builds a VXLAN packet that a pod has encapsulated itself. The inner packet has a partial
 /// checksum.
 fn partial_inside() -> IngressFrame {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::{FibPublisher, FibReaderFactory, FibUpdate, Network, NetworkId, Port, PortId};
 use viaduct_router::{
-    AttachHook, ClusterPrefix, PodAttachment, Router, RouterOptions, TcRole, WorkerTotals,
+    AttachHook, ClusterPrefix, PodAttachment, Router, RouterOptions, WorkerTotals,
 };
 
 use crate::common::{Testbed, wait_for};
@@ -41,14 +41,13 @@ static ALLOCATOR: AllocCallCounter = AllocCallCounter;
 const PINS: &str = "VIADUCT_TEST_PINS";
 const MACS: &str = "VIADUCT_TEST_MACS";
 const WORKERS: &str = "VIADUCT_TEST_WORKERS";
-/// The environment variables that select tc or AF_XDP mode instead of XDP.
-const TC: &str = "VIADUCT_TEST_TC";
+/// The environment variable that selects AF_XDP mode instead of tc without the fast path.
 const AF_XDP: &str = "VIADUCT_TEST_AF_XDP";
 const PODS: [&str; 2] = ["veth-web", "veth-dns"];
 
 #[test]
 fn xdp_worker_loop_does_not_allocate() {
-    assert_no_allocations(1, None);
+    assert_no_allocations(1, Some(AF_XDP));
 }
 
 #[test]
@@ -58,14 +57,6 @@ fn af_xdp_mode_does_not_allocate() {
 
 #[test]
 fn upcall_veth_worker_loop_does_not_allocate() {
-    assert_no_allocations(2, Some(TC));
-}
-
-/// Checks that workers do not allocate memory when they hand packets to each other. To force such
-/// handoffs, the first pod has a queue for each worker, but the second pod and the underlay have
-/// only one queue each.
-#[test]
-fn handover_between_workers_does_not_allocate() {
     assert_no_allocations(2, None);
 }
 
@@ -136,28 +127,23 @@ fn assert_no_allocations(workers: u8, mode: Option<&str>) {
 fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
     let workers = std::env::var(WORKERS).expect("run by another test");
     let workers: usize = workers.parse().expect("a number");
-    let in_tc = std::env::var_os(TC).is_some();
     let af_xdp = std::env::var_os(AF_XDP).is_some();
-    let (underlay, tc) = if af_xdp {
-        (AttachHook::Xdp, TcRole::FastPath)
-    } else if in_tc {
-        (AttachHook::Tc, TcRole::UpcallOnly)
-    } else {
-        (AttachHook::Xdp, TcRole::Disabled)
-    };
     let options = RouterOptions {
         not_xdp: None,
         af_xdp,
         lacks_fallback: false,
         memif_budget: None,
-        preallocate: false,
         clsact: false,
         flows: true,
         native_routing: false,
         fast_node_ports: false,
         locks_all_pods: false,
-        underlay,
-        tc,
+        underlay: if af_xdp {
+            AttachHook::Xdp
+        } else {
+            AttachHook::Tc
+        },
+        fast_path: af_xdp,
         workers,
         cpus: None,
         adaptive: true,
@@ -196,7 +182,6 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         .expect("the underlay");
     for (n, name) in (1u16..).zip(PODS) {
         let pod = PodAttachment {
-            sockets: !in_tc && !af_xdp,
             af_xdp,
             container: false,
             vni,
@@ -266,13 +251,9 @@ fn counted_turns() {
         let totals = router.workers.totals();
         let sum = |of: fn(&WorkerTotals) -> u64| totals.iter().map(of).sum::<u64>();
         let punts: u64 = web.punts.iter().map(|(_, n)| n).sum();
-        let handed = (sum(|w| w.handed_over), sum(|w| w.taken_over));
-        (web.rx_packets, sum(|w| w.icmp_errors), punts, handed)
+        (web.rx_packets, sum(|w| w.icmp_errors), punts)
     };
     sleep(Duration::from_secs(1));
-    // With the upcall veth, every worker sends to every port directly.
-    let hands_over =
-        router.workers.totals().len() > 1 && [TC, AF_XDP].map(std::env::var_os) == [None, None];
     // A sender may stall for a whole window. Allocator calls count in every window.
     let mut calls = 0;
     wait_for("a window with traffic of each kind", || {
@@ -281,12 +262,8 @@ fn counted_turns() {
         sleep(Duration::from_secs(3));
         calls += CALLS.load(Ordering::Relaxed) - before;
         let ended = seen(&router);
-        println!("packets, ICMP errors, punts, (handed over, taken over): {began:?} {ended:?}");
-        let handed = ended.3.0 > began.3.0 + 100 && ended.3.1 > began.3.1 + 100;
-        ended.0 > began.0 + 100
-            && ended.1 > began.1 + 20
-            && ended.2 > began.2 + 20
-            && (handed || !hands_over)
+        println!("packets, ICMP errors, punts: {began:?} {ended:?}");
+        ended.0 > began.0 + 100 && ended.1 > began.1 + 20 && ended.2 > began.2 + 20
     });
     assert_eq!(calls, 0, "calls of the allocator");
 }

@@ -116,7 +116,6 @@ fn an_annotation_without_effect_is_reported() {
     );
     let cases = [
         ("limit", "egress_rate = 10000000", "the pod has a bandwidth"),
-        ("xsk", "attach = 'xsk'", "the pod has the attachment"),
         ("plain", "", "the fast path is off"),
     ];
     for ((name, keys, _), host) in cases.into_iter().zip(2..) {

@@ -13,13 +13,9 @@ const ALLOW_ALL: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
     metadata: {name: all, namespace: shop}, spec: {podSelector: {}, ingress: [{}]}}";
 
 /// Checks that each worker gets the same share of the packets of eight equally busy containers.
-fn assert_pods_are_spread(mode: TestAttachMode, count: usize) {
+fn assert_pods_are_spread(count: usize) {
     let workers = &format!("count = {count}\nmax_pods = 8\n{LONG_HEARTBEAT}");
-    let setup = AgentSetup {
-        workers,
-        hooks: Some(mode),
-        ..setup()
-    };
+    let setup = AgentSetup { workers, ..setup() };
     let pods = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|it| (1, it));
     let cluster = TopologyBuilder::<1>::new().start_with_cni(pods, &setup, |_| json!({}));
     let pairs = cluster.pods.chunks(2);
@@ -43,17 +39,12 @@ fn assert_pods_are_spread(mode: TestAttachMode, count: usize) {
 
 #[test]
 fn pods_are_spread_over_two_workers() {
-    assert_pods_are_spread(TestAttachMode::AfXdp, 2);
+    assert_pods_are_spread(2);
 }
 
 #[test]
 fn pods_are_spread_over_eight_workers() {
-    assert_pods_are_spread(TestAttachMode::AfXdp, 8);
-}
-
-#[test]
-fn pods_without_the_fast_path_are_spread_too() {
-    assert_pods_are_spread(TestAttachMode::Xdp, 2);
+    assert_pods_are_spread(8);
 }
 
 #[test]
@@ -87,33 +78,30 @@ fn the_flows_of_a_container_with_several_queues_reach_every_worker() {
 
 #[test]
 fn each_of_many_nic_queues_takes_a_burst() {
-    for mode in [TestAttachMode::AfXdp, TestAttachMode::Xdp] {
-        let setup = AgentSetup {
-            hooks: Some(mode),
-            underlay: "xdp = 'native'",
-            ..setup()
-        };
-        let pair = NodePair::with_queues(&setup, 96, 1, |_| {});
-        let ([web, far], agent) = (&pair.pods, &pair.agents[1]);
-        assert_eq!(agent.status().underlay.device.unwrap().queues, 96);
-        let server = bind(far, PORT);
-        // The switch picks the receiver's queue.
-        for queue in [1, 50, 90] {
-            let program = format!("skb->queue_mapping = {queue} + 1;");
-            run_in_switch(&pair, &program);
-            let client = connect_udp(web, (&far.v4(), PORT));
-            await_workers("UDP", &pair.agents, || udp_round_trip(&client, &server));
-            let stalled = agent.stall_thread("worker-0");
-            let sent = || pair.agents[0].traffic("underlay").tx_packets;
-            let before = sent();
-            (0..200).for_each(|_| drop(client.send(b"x")));
-            wait_for("the burst", || sent() >= before + 200);
-            drop(stalled);
-            for n in 0..200 {
-                assert!(server.recv(&mut [0]).is_ok(), "{n} of 200 on queue {queue}");
-            }
-            assert!(pair.nodes[1].redirected("eth0", queue) >= 200);
+    let setup = AgentSetup {
+        underlay: "xdp = 'native'",
+        ..setup()
+    };
+    let pair = NodePair::with_queues(&setup, 96, 1, |_| {});
+    let ([web, far], agent) = (&pair.pods, &pair.agents[1]);
+    assert_eq!(agent.status().underlay.device.unwrap().queues, 96);
+    let server = bind(far, PORT);
+    // The switch picks the receiver's queue.
+    for queue in [1, 50, 90] {
+        let program = format!("skb->queue_mapping = {queue} + 1;");
+        run_in_switch(&pair, &program);
+        let client = connect_udp(web, (&far.v4(), PORT));
+        await_workers("UDP", &pair.agents, || udp_round_trip(&client, &server));
+        let stalled = agent.stall_thread("worker-0");
+        let sent = || pair.agents[0].traffic("underlay").tx_packets;
+        let before = sent();
+        (0..200).for_each(|_| drop(client.send(b"x")));
+        wait_for("the burst", || sent() >= before + 200);
+        drop(stalled);
+        for n in 0..200 {
+            assert!(server.recv(&mut [0]).is_ok(), "{n} of 200 on queue {queue}");
         }
-        agent.assert_no_frame_leaks();
+        assert!(pair.nodes[1].redirected("eth0", queue) >= 200);
     }
+    agent.assert_no_frame_leaks();
 }

@@ -23,7 +23,7 @@ struct SenderCounters {
     bpf_drops: u64,
     /// Packets that the worker received and then dropped.
     dropped: u64,
-    /// UMEM frames that the pod's receive queue holds, reserved and borrowed.
+    /// UMEM frames that the pod's receive queue holds, in its own UMEM.
     frames: u64,
 }
 
@@ -129,7 +129,7 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
     // 49 batches exceed the underlay's TX ring, so the worker flushes it more than once per round.
     let dropped: u64 = others.iter().map(|sent| sent.dropped).sum();
     assert_eq!(dropped, 0, "worker drops: {:?}", ra.drops());
-    if hooks == TestAttachMode::Xdp {
+    if hooks == TestAttachMode::AfXdp {
         assert_frames(greedy, &others);
     } else {
         assert!(
@@ -143,21 +143,20 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
 }
 
 fn assert_frames(greedy: u8, others: &[SenderCounters]) {
-    // With 64 ports, each has 1,024 reserved frames. A port with fast, steady traffic uses 128 of
-    // them. All ports together borrow at most 8,192.
+    // Each pod has 640 frames, and uses 128 of them under fast, steady traffic.
     let frames: u64 = others.iter().map(|sent| sent.frames).sum();
-    let (least, own) = (128 * u64::from(greedy), 1024 * u64::from(greedy));
-    assert!(frames >= least && frames <= own + 8192, "{frames} frames");
+    let (least, own) = (128 * u64::from(greedy), 640 * u64::from(greedy));
+    assert!(frames >= least && frames <= own, "{frames} frames");
 }
 
 #[test]
 fn one_flooding_pod_starves_no_other_with_xdp() {
-    assert_fair_share(1, TestAttachMode::Xdp);
+    assert_fair_share(1, TestAttachMode::AfXdp);
 }
 
 #[test]
 fn many_flooding_pods_starve_no_other_with_xdp() {
-    assert_fair_share(49, TestAttachMode::Xdp);
+    assert_fair_share(49, TestAttachMode::AfXdp);
 }
 
 #[test]

@@ -12,10 +12,10 @@ use crate::common::{AgentSetup, TestAttachMode, Topology, TopologyBuilder, decod
 const PORT: u16 = 9000;
 
 /// Starts the pods `client` and `near` on the first node, and `far` on the second.
-fn cluster(mode: TestAttachMode) -> Topology<3> {
+fn cluster() -> Topology<3> {
     let setup = AgentSetup {
         more: "policies = true",
-        hooks: Some(mode),
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let cluster = TopologyBuilder::new().start([(1, "client"), (1, "near"), (2, "far")], &setup);
@@ -27,12 +27,7 @@ fn cluster(mode: TestAttachMode) -> Topology<3> {
 
 #[test]
 fn each_packet_is_counted_once_on_both_nodes() {
-    assert_counted_once(TestAttachMode::Xdp);
-    assert_counted_once(TestAttachMode::AfXdp);
-}
-
-fn assert_counted_once(mode: TestAttachMode) {
-    let cluster = cluster(mode);
+    let cluster = cluster();
     let [client, _, far] = &cluster.pods;
     let (sender, receiver) = (bind(client, 0), bind(far, PORT));
     for (to, length) in [(far.v4(), 29), (far.v6(), 49)] {
@@ -76,12 +71,7 @@ fn a_vlan_tag_in_a_known_flow_is_detected() {
 
 #[test]
 fn a_first_policy_costs_an_established_flow_no_more_than_new_ones() {
-    assert_first_policy_spares_flows(TestAttachMode::Xdp);
-    assert_first_policy_spares_flows(TestAttachMode::AfXdp);
-}
-
-fn assert_first_policy_spares_flows(mode: TestAttachMode) {
-    let cluster = cluster(mode);
+    let cluster = cluster();
     let client = &cluster.pods[0];
     for (server, app) in cluster.pods[1..].iter().zip(["near", "far"]) {
         let policy = format!(

@@ -25,8 +25,8 @@ pub(super) fn cluster(attach: TestAttachMode) -> Topology<3> {
 }
 
 /// Checks that workers forward the flows to a local and a remote pod until a policy revokes them.
-fn assert_policy_decides(mode: TestAttachMode, by_service: bool) {
-    let cluster = cluster(mode);
+fn assert_policy_decides(by_service: bool) {
+    let cluster = cluster(TestAttachMode::AfXdp);
     let client = &cluster.pods[0];
     cluster.allow_only_port(PORT);
     let (_, interfaces) = cluster.agents[0].command("interfaces");
@@ -76,17 +76,12 @@ fn assert_policy_decides(mode: TestAttachMode, by_service: bool) {
 
 #[test]
 fn workers_forward_only_what_policies_allow() {
-    assert_policy_decides(TestAttachMode::AfXdp, false);
-}
-
-#[test]
-fn workers_forward_only_what_policies_allow_without_the_fast_path() {
-    assert_policy_decides(TestAttachMode::Xdp, false);
+    assert_policy_decides(false);
 }
 
 #[test]
 fn workers_apply_the_nat_of_allowed_service_flows() {
-    assert_policy_decides(TestAttachMode::AfXdp, true);
+    assert_policy_decides(true);
 }
 
 #[test]
@@ -138,16 +133,6 @@ fn flows_outlive_the_agent_and_return_to_the_workers() {
     pair.agents
         .iter()
         .for_each(TestAgent::assert_no_frame_leaks);
-    // An `xsk` pod has no fast path for GSO packets, so it must not inherit generic mode.
-    let agent = &mut pair.agents[0];
-    agent.kill();
-    agent.edit_config("[af_xdp]\nenabled = true", "pods = 'xsk'");
-    agent.start();
-    assert_eq!(
-        agent.port("veth-web").device.unwrap().xdp_mode,
-        Some(XdpMode::Native)
-    );
-    round_trip();
 }
 
 /// Without the restriction, the worker would get the last CPU.
@@ -172,7 +157,7 @@ fn status_shows_the_attachment_and_a_cpu_of_the_agents_cpuset() {
 }
 
 /// Makes the underlay a device of this kind, and checks that it is attached at tc for `reason`.
-fn assert_underlay_stays_at_tc(mode: TestAttachMode, kind: &str, reason: &str) {
+fn assert_underlay_stays_at_tc(kind: &str, reason: &str) {
     let enslave = |node: &Node| {
         node.namespace.ip(&[
             "link set eth0 down",
@@ -184,8 +169,7 @@ fn assert_underlay_stays_at_tc(mode: TestAttachMode, kind: &str, reason: &str) {
             &format!("address add 192.0.2.{}/24 dev eth0", node.n),
         ]);
     };
-    let hooks = Some(mode);
-    let pair = NodePair::with_queues(&AgentSetup { hooks, ..setup() }, 1, 1, enslave);
+    let pair = NodePair::with_queues(&setup(), 1, 1, enslave);
     let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
     let device = agent.status().underlay.device.unwrap();
     assert_eq!(device.hook, Hook::Tc);
@@ -204,13 +188,11 @@ fn assert_underlay_stays_at_tc(mode: TestAttachMode, kind: &str, reason: &str) {
 
 #[test]
 fn an_underlay_without_native_xdp_stays_at_tc() {
-    assert_underlay_stays_at_tc(TestAttachMode::AfXdp, "bridge", "its driver has no XDP");
+    assert_underlay_stays_at_tc("bridge", "its driver has no XDP");
 }
 
 #[test]
 #[ignore = "needs the bonding driver: ./dev test zero-copy"]
 fn a_bond_stays_at_tc() {
-    for mode in [TestAttachMode::AfXdp, TestAttachMode::Xdp] {
-        assert_underlay_stays_at_tc(mode, "bond mode active-backup", "a bond");
-    }
+    assert_underlay_stays_at_tc("bond mode active-backup", "a bond");
 }

@@ -1,5 +1,5 @@
-//! Tests devices with more or fewer queues than there are workers: which worker receives, which
-//! sends, and which packets are handed off between them.
+//! Tests devices with more or fewer queues than there are workers: which worker receives, and
+//! how a worker without a queue sends.
 
 use viaduct_api::ports::PortState;
 use viaduct_api::status::{Worker, WorkerState};
@@ -23,7 +23,9 @@ fn pair(underlay_queues: u8, pod_queues: u8, workers: u8) -> NodePair {
 fn pair_with(underlay_queues: u8, pod_queues: u8, workers: &str) -> NodePair {
     let setup = AgentSetup {
         workers,
-        hooks: Some(TestAttachMode::Xdp),
+        // Generic XDP would get all packets on the first queue.
+        underlay: "xdp = 'native'",
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     NodePair::with_queues(&setup, underlay_queues, pod_queues, |_| {})
@@ -72,16 +74,12 @@ fn balanced_counters(pair: &NodePair) -> [Vec<WorkerPacketCounts>; 2] {
 struct WorkerPacketCounts {
     received: u64,
     sent: u64,
-    handed_over: u64,
-    taken_over: u64,
 }
 
 fn worker_counters(agent: &TestAgent) -> Vec<WorkerPacketCounts> {
     let counts = |worker: &Worker| WorkerPacketCounts {
         received: worker.rx_packets,
         sent: worker.tx_packets,
-        handed_over: worker.handed_over,
-        taken_over: worker.taken_over,
     };
     agent.status().workers.iter().map(counts).collect()
 }
@@ -100,23 +98,20 @@ fn four_queues_are_shared_by_two_workers() {
     // More flows, so that no queue stays empty by chance.
     let [web, far] = &pair.pods;
     for (from, to) in [(web, far), (far, web)] {
-        from.udp_flows(to, &to.v4(), 2 * FLOWS, 1);
+        from.udp_flows(to, &to.v4(), 2 * FLOWS, 2);
     }
     for node in &pair.nodes {
-        for interface in ["eth0", "veth-web"] {
-            for queue in 0..4 {
-                // The bridge between the nodes merges some queues, so the last queue gets only a
-                // sixteenth of the flows.
-                let packets = node.redirected(interface, queue);
-                assert!(packets > 0, "{interface}, queue {queue}");
-            }
+        for queue in 0..4 {
+            // The bridge between the nodes merges some queues, so the last queue gets only a
+            // sixteenth of the flows.
+            let packets = node.redirected("eth0", queue);
+            assert!(packets > 0, "queue {queue}");
         }
     }
     for workers in balanced_counters(&pair) {
         for worker in &workers {
             assert!(worker.received > ONE_WAY / 2, "{workers:?}");
             assert_eq!(worker.received, worker.sent, "by themselves: {workers:?}");
-            assert_eq!((0, 0), (worker.handed_over, worker.taken_over));
         }
     }
 }
@@ -127,54 +122,42 @@ fn second_worker_only_sends_heartbeats_with_single_queues() {
     let before = loop_iterations(&pair.agents[0], 1);
     send_traffic(&pair);
     for workers in balanced_counters(&pair) {
-        assert!(workers[0].received > 4 * ONE_WAY, "{workers:?}");
+        // The fast path forwards the first packet of each flow.
+        assert!(
+            workers[0].received > 4 * (ONE_WAY - u64::from(FLOWS)),
+            "{workers:?}"
+        );
         assert_eq!(workers[0].received, workers[0].sent);
         let idle = workers[1];
         assert_eq!((0, 0), (idle.received, idle.sent), "{workers:?}");
-        assert!(workers.iter().all(|w| w.handed_over + w.taken_over == 0));
     }
     wait_for("a heartbeat", || {
         loop_iterations(&pair.agents[0], 1) > before
     });
 }
 
-/// Sends traffic, and asserts that the second worker hands off every packet that it receives to the
-/// first worker.
-fn assert_second_worker_hands_off(pair: &NodePair) {
+/// Sends traffic, and asserts that the second worker sends every packet that it receives.
+fn assert_second_worker_sends(pair: &NodePair) {
     send_traffic(pair);
     for workers in balanced_counters(pair) {
-        let [first, second] = workers[..] else {
-            panic!("{workers:?}")
-        };
+        let second = workers[1];
         assert!(second.received > ONE_WAY / 2, "{workers:?}");
-        assert_eq!((second.handed_over, second.sent), (second.received, 0));
-        assert_eq!(
-            (first.taken_over, first.handed_over),
-            (second.handed_over, 0)
-        );
+        assert_eq!(second.sent, second.received);
     }
 }
 
-/// Checks that a worker hands packets to another worker if it owns no queue of the destination pod.
-/// In this test, the second worker receives from the underlay and must hand its packets to the
-/// first worker.
+/// The second worker receives from the underlay, and reaches the pod through its upcall veth.
 #[test]
-fn worker_without_a_pod_queue_hands_off() {
-    let pair = pair(2, 1, 2);
-    assert_second_worker_hands_off(&pair);
-    for workers in balanced_counters(&pair) {
-        let first = &workers[0];
-        assert_eq!(first.sent, first.received + first.taken_over);
-    }
+fn worker_without_a_pod_queue_sends() {
+    assert_second_worker_sends(&pair(2, 1, 2));
 }
 
-/// The second worker receives from the pod but owns no underlay queue, so it must hand its packets
-/// to the first worker. That includes the fragments of oversized packets. Packets whose TTL expires
-/// still get ICMP errors.
+/// The second worker receives from the pod, and reaches the underlay through its upcall veth. So do
+/// the fragments of oversized packets. Packets whose TTL expires still get ICMP errors.
 #[test]
-fn worker_without_an_underlay_queue_hands_off_fragments_too() {
+fn worker_without_an_underlay_queue_sends_fragments_too() {
     let pair = pair(1, 2, 2);
-    assert_second_worker_hands_off(&pair);
+    assert_second_worker_sends(&pair);
     let [web, far] = &pair.pods;
     for (node, pod) in pair.nodes.iter().zip([web, far]) {
         node.namespace.run("ip link set veth-web mtu 1500");
@@ -183,14 +166,14 @@ fn worker_without_an_underlay_queue_hands_off_fragments_too() {
     // Each exchange is a new flow, which gets a random queue in each pod.
     let before = pair.agents.each_ref().map(|r| worker_counters(r)[1]);
     let mut exchanges = 0;
-    wait_for("both second workers to hand over fragments", || {
+    wait_for("both second workers to send fragments", || {
         let echo = web.udp_with(far, &far.v4(), &[1423, 1472], Fragments::Allowed);
         assert_eq!((echo.answered, echo.lost), (2, 0));
         exchanges += 1;
-        // Each datagram is handed over as two fragments.
+        // Each datagram is sent as two fragments.
         pair.agents.iter().zip(before).all(|(agent, before)| {
             let now = worker_counters(agent)[1];
-            now.handed_over - before.handed_over > now.received - before.received
+            now.sent - before.sent > now.received - before.received
         })
     });
     for hop in [1, 2] {
@@ -204,29 +187,13 @@ fn worker_without_an_underlay_queue_hands_off_fragments_too() {
         let originated = ["underlay", "veth-web"].map(|port| agent.port(port).originated);
         let expected = 2 * exchanges + 3;
         assert_eq!(originated[0] + originated[1], expected, "{originated:?}");
-        assert_eq!(agent.dropped("handoff-full"), 0);
         agent.assert_balanced();
         agent.assert_no_frame_leaks();
     }
 }
 
-/// Workers 2 and 3 own no queue of the pod. Each of them hands its packets to a different worker
-/// that does own such a queue.
 #[test]
-fn handoffs_are_spread_over_the_queue_owners() {
-    let pair = pair(4, 2, 4);
-    send_traffic(&pair);
-    for workers in balanced_counters(&pair) {
-        for (giver, taker) in [(2, 0), (3, 1)] {
-            assert!(workers[giver].received > 0, "{workers:?}");
-            assert_eq!(workers[giver].handed_over, workers[giver].received);
-            assert_eq!(workers[taker].taken_over, workers[giver].handed_over);
-        }
-    }
-}
-
-#[test]
-fn pod_interface_is_recreated_during_handoffs() {
+fn pod_interface_is_recreated_while_another_worker_sends_to_it() {
     const ROUNDS: u32 = 10;
     let mut bed = Testbed::new();
     let a = bed.node(1, 2);
@@ -234,16 +201,18 @@ fn pod_interface_is_recreated_during_handoffs() {
     let dns = bed.pod_with_queues(&a, "dns", 3, 1);
     let setup = AgentSetup {
         workers: "count = 2",
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&a, &[&web, &dns], &[], &setup);
     let flood = web.udp_flood(&dns.v4(), 32);
-    let handed = || -> u64 {
-        worker_counters(&agent)
-            .iter()
-            .map(|it| it.handed_over)
-            .sum()
+    let sent = || worker_counters(&agent).into_iter().map(|it| it.sent);
+    let await_both_workers = |send: &dyn Fn()| {
+        let before: Vec<_> = sent().collect();
+        wait_for("both workers to send", || {
+            send();
+            sent().zip(&before).all(|(now, before)| now > before + 100)
+        });
     };
     let state = |state: PortState| {
         wait_for("the port to change", || {
@@ -252,8 +221,7 @@ fn pod_interface_is_recreated_during_handoffs() {
         });
     };
     for _ in 0..ROUNDS {
-        let before = handed();
-        wait_for("packets to be handed over", || handed() > before + 100);
+        await_both_workers(&|| {});
         a.namespace.run("ip link delete veth-dns");
         state(PortState::Down);
         dns.plug(&a);
@@ -262,21 +230,13 @@ fn pod_interface_is_recreated_during_handoffs() {
     drop(flood);
     agent.assert_balanced();
     agent.assert_no_frame_leaks();
-    // The flood uses up the hand-off buffers whenever the other worker stalls. Paced flows do so
-    // only if the buffers have leaked.
-    let (before, full) = (handed(), agent.dropped("handoff-full"));
-    wait_for("hand-offs after the flood", || {
+    await_both_workers(&|| {
         web.udp_flows(&dns, &dns.v4(), FLOWS, 4);
-        handed() > before + 100
     });
-    assert_eq!(agent.dropped("handoff-full"), full);
 }
 
-/// Checks that the kernel forwards all packets when the first worker hangs. Any packets that the
-/// second worker handed to the first would be lost, so the second worker must stop its own
-/// heartbeat too.
 #[test]
-fn stuck_handoff_target_triggers_the_kernel_fallback() {
+fn a_worker_without_a_pod_queue_does_not_depend_on_the_queues_owner() {
     let pair = pair_with(2, 1, "count = 2");
     let [web, far] = &pair.pods;
     let agent = &pair.agents[1];
@@ -286,26 +246,19 @@ fn stuck_handoff_target_triggers_the_kernel_fallback() {
         assert_eq!((u64::from(FLOWS), 0), (flows.flows, flows.bad), "{flows:?}");
         flows.received
     };
-    // The kernel forwards the flows while a heartbeat is late.
+    // The fast path forwards the flows while a heartbeat is late.
     wait_for("the second worker to receive", || {
         flows(PACKETS_PER_FLOW);
         second() > ONE_WAY / 8
     });
     let stuck = agent.stall_thread("worker-0");
-    wait_for("both workers to be unresponsive", || {
-        let workers = agent.status().workers;
-        workers
-            .iter()
-            .all(|it| it.state == WorkerState::Unresponsive)
+    wait_for("the first worker to be unresponsive", || {
+        agent.status().workers[0].state == WorkerState::Unresponsive
     });
     let before = second();
     assert!(flows(PACKETS_PER_FLOW) >= ONE_WAY * 98 / 100);
-    assert_eq!(second(), before, "the kernel forwarded them");
+    assert!(second() > before + ONE_WAY / 8);
     drop(stuck);
-    wait_for("the worker to resume", || {
-        flows(2);
-        second() > before
-    });
 }
 
 /// Checks that a worker which owns only pod queues keeps working while pods come and go. The test

@@ -41,11 +41,15 @@ fn install(nic: Nic, node: &Node) {
     host.run(&format!("ip address add 192.0.2.{n}/24 dev eth0"));
     host.run(&format!("ip address add fd00:99::{n}/64 dev eth0 nodad"));
     host.run("ip link set eth0 up");
+    if matches!(nic, Nic::Igb) {
+        // QEMU's igb cannot finish a checksum inside a tunnel.
+        host.run("ethtool -K eth0 tx off");
+    }
 }
 
 fn pair(nic: Nic) -> NodePair {
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
         workers: "heartbeat_timeout_ms = 10000",
         ..AgentSetup::default()
     };
@@ -64,12 +68,13 @@ fn assert_workers_forward(pair: &NodePair, mtu: usize) {
     let [web, far] = &pair.pods;
     for address in [far.v4(), far.v6()] {
         web.namespace.await_ping(&address);
-        let received = || pair.agents[0].traffic("underlay").rx_packets;
+        let received = || pair.agents[0].port("underlay").workers.rx_packets;
         let (before, kernel) = (received(), pair.kernel_packets());
-        let echo = web.udp(far, &address, &[1, 64, 1000, mtu - 48]);
-        assert_eq!(echo.answered, 4, "{echo:?}");
+        let echo = web.udp(far, &address, &[1, 1, 64, 1000, mtu - 48]);
+        assert_eq!(echo.answered, 5, "{echo:?}");
+        // The fast path forwards the first reply.
+        assert!(received() >= before + 4);
         web.tcp(far, &address, 300_000);
-        assert!(received() > before + 4);
         assert_eq!(pair.kernel_packets(), kernel);
     }
 }
@@ -85,7 +90,7 @@ fn check_zero_copy(pair: &mut NodePair) {
     let streams = [web.tcp_stream(far, &far.v4(), 5003)];
     for stop in [TestAgent::stop, TestAgent::kill] {
         stop(&mut pair.agents[0]);
-        pair.await_kernel_forwarding(&streams);
+        pair.await_agentless_forwarding(&streams);
         pair.agents[0].start();
         await_mode(&pair.agents[0], true);
         pair.await_agent_forwarding(&streams);
@@ -99,7 +104,7 @@ fn check_hung_worker(pair: &NodePair) {
     let [web, far] = &pair.pods;
     let flood = far.udp_flood(&web.v4(), 16);
     let stalled = pair.agents[0].stall_thread("worker-0");
-    wait_for("the kernel to take over", || {
+    wait_for("the fast path to take over", || {
         pair.agents[0].status().workers[0].state != WorkerState::Alive
     });
     drop(flood);
@@ -107,9 +112,9 @@ fn check_hung_worker(pair: &NodePair) {
     far.namespace.await_ping(&web.v4());
     drop(stalled);
     wait_for("the worker to forward again", || {
-        let before = pair.pod_rx_packets();
-        far.namespace.await_ping(&web.v4());
-        pair.pod_rx_packets() > before
+        let before = by_workers(&pair.agents[0]);
+        far.namespace.ping(&web.v4(), 3, 56);
+        by_workers(&pair.agents[0]) > before
     });
 }
 
@@ -175,8 +180,6 @@ fn the_switch_selects_zero_copy_and_keeps_policies() {
     let hosts = TopologyBuilder::<2>::new().without_pod_objects();
     for node in &hosts.nodes {
         install(Nic::Igb, node);
-        // QEMU's igb cannot finish a checksum inside a tunnel.
-        node.namespace.run("ethtool -K eth0 tx off");
     }
     let setup = AgentSetup {
         more: "policies = true",
@@ -210,10 +213,7 @@ fn memif_exchanges_packets_with_a_zero_copy_nic() {
         more: MEMIF_CONFIG,
         ..setup()
     };
-    let mut pair = NodePair::with_queues(&setup, 1, 1, |node| {
-        install(Nic::Igb, node);
-        node.namespace.run("ethtool -K eth0 tx off");
-    });
+    let mut pair = NodePair::with_queues(&setup, 1, 1, |node| install(Nic::Igb, node));
     let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
     let keys = format!(
         "[[pods]]\nmemif_ports = 'tcp:{PORT},udp:{PORT}'\nnetns = '/run/netns/{}'",

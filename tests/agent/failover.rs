@@ -14,15 +14,11 @@ fn connections_survive_agent_kill_and_restart() {
     pair.await_agent_forwarding(&streams);
     let programs = |pair: &NodePair| [pair.attachments(0), pair.attachments(1)].concat();
     let before = programs(&pair);
-    // The kernel's VXLAN device also has a program, and a tc program follows one at XDP.
-    let each = match TestAttachMode::from_env() {
-        TestAttachMode::Tc | TestAttachMode::FastPath | TestAttachMode::AfXdp => 3,
-        TestAttachMode::Xdp | TestAttachMode::XskPods | TestAttachMode::XdpUnderlay => 4,
-    };
+    // Generic XDP programs are not pinned.
     assert_eq!(
         before.len(),
-        2 * each,
-        "two nodes, an underlay and a pod each"
+        2 * 3,
+        "two nodes, with an underlay, a pod and a VXLAN device each"
     );
     pair.agents[0].kill();
     pair.await_agentless_forwarding(&streams);

@@ -38,7 +38,7 @@ fn idle_worker_with_long_heartbeat_timeout_accepts_new_pod() {
     let web = bed.pod(&node, "web", 2);
     let setup = AgentSetup {
         workers: "count = 1\nheartbeat_timeout_ms = 60000",
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[], &[], &setup);

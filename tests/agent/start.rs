@@ -4,12 +4,12 @@
 use std::fmt::Write;
 use std::fs;
 
-use viaduct_api::ports::PortState;
+use viaduct_api::ports::{Hook, PortState};
 
 use crate::common::nftables::hold_first_write;
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, Node, NodePair, Process, TestAgent, TestAttachMode, Testbed,
-    clsact, vtep_mac, wait_for,
+    AgentSetup, LONG_HEARTBEAT, Node, NodePair, PYTHON, Process, TestAgent, TestAttachMode,
+    Testbed, clsact, script, vtep_mac, wait_for,
 };
 
 fn underlay_problem(agent: &TestAgent) -> String {
@@ -63,7 +63,7 @@ fn agent_starts_before_the_underlay_is_usable() {
 }
 
 #[test]
-fn missing_or_unusable_pod_does_not_affect_others() {
+fn a_missing_pod_does_not_affect_others() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 1);
     let [web, dns, big] =
@@ -71,11 +71,9 @@ fn missing_or_unusable_pod_does_not_affect_others() {
     a.namespace.run("ip link delete veth-dns");
     a.namespace.run("ip link set veth-big mtu 9300");
     let agent = bed.agent_with(&a, &[&dns, &big, &web], &[], &xdp_setup());
-    assert!(is_up(&agent, "veth-web"));
+    assert!(is_up(&agent, "veth-web") && is_up(&agent, "veth-big"));
     assert!(pod_problem(&agent, "veth-dns").contains("does not exist"));
-    assert!(pod_problem(&agent, "veth-big").contains("MTU of 9300"));
     dns.plug(&a);
-    a.namespace.run("ip link set veth-big mtu 1450");
     wait_for("all pods to be up", || {
         ["veth-web", "veth-dns", "veth-big"]
             .iter()
@@ -87,26 +85,24 @@ fn missing_or_unusable_pod_does_not_affect_others() {
 }
 
 #[test]
-fn underlay_mtu_too_large_for_xdp_starts_on_kernel_fallback() {
+fn af_xdp_mode_starts_with_an_mtu_too_large_for_the_workers() {
     let mut pair = NodePair::new(&AgentSetup {
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     });
     let streams = pair.streams();
     pair.agents[0].stop();
     pair.nodes[0].namespace.run("ip link set eth0 mtu 9300");
     pair.agents[0].start();
-    assert!(underlay_problem(&pair.agents[0]).contains("its MTU is 9300"));
-    pair.await_kernel_forwarding(&streams);
-    pair.nodes[0].namespace.run("ip link set eth0 mtu 1500");
+    assert_eq!(underlay_problem(&pair.agents[0]), "");
     pair.await_agent_forwarding(&streams);
 }
 
-/// Returns a setup with one worker and AF_XDP sockets on every device.
+/// Returns a setup with one worker in AF_XDP mode.
 fn xdp_setup() -> AgentSetup<'static> {
     AgentSetup {
         workers: LONG_HEARTBEAT,
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     }
 }
@@ -154,39 +150,26 @@ fn another_agents_tc_programs_are_reported_and_waited_out() {
     });
 }
 
-/// If a killed agent with a different node name left an XDP program attached, the new agent treats
-/// that program as belonging to other software.
 #[test]
-fn foreign_xdp_program_is_reported_and_waited_out() {
-    let mut bed = Testbed::new();
-    let a = bed.node(1, 1);
-    let web = bed.pod(&a, "web", 2);
-    let mut owner = bed.agent_with(&a, &[&web], &[], &xdp_setup());
-    owner.kill();
-    let foreign: Vec<_> = fs::read_dir(bed.pins().join(&owner.name))
-        .expect("its pins")
-        .map(|entry| entry.expect("a pin").path())
-        .filter(|pin| pin.to_string_lossy().contains("link-"))
-        .collect();
-    assert_eq!(foreign.len(), 4, "two at XDP, and two at tc");
-    let setup = AgentSetup {
-        name: Some("successor"),
-        ..xdp_setup()
-    };
-    let agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
-    let foreign_program = "another XDP program";
-    assert!(
-        underlay_problem(&agent).contains(foreign_program),
-        "{}",
-        underlay_problem(&agent)
-    );
-    assert!(pod_problem(&agent, "veth-web").contains(foreign_program));
-    for pin in foreign {
-        fs::remove_file(pin).expect("unpinned");
-    }
-    wait_for("its own programs", || {
-        underlay_problem(&agent).is_empty() && is_up(&agent, "veth-web")
+fn foreign_xdp_program_is_reported_and_leaves_the_underlay_at_tc() {
+    let mut pair = NodePair::new(&AgentSetup {
+        hooks: Some(TestAttachMode::AfXdp),
+        ..AgentSetup::default()
     });
+    let streams = pair.streams();
+    pair.agents[0].stop();
+    let host = &pair.nodes[0].namespace;
+    let mut foreign = host.spawn(&format!("{PYTHON} {} eth0 pass", script("xdp.py")));
+    assert_eq!(foreign.line(), "ready");
+    pair.agents[0].start();
+    let device = pair.agents[0].status().underlay.device.expect("attached");
+    assert_eq!(device.hook, Hook::Tc);
+    assert!(
+        device
+            .reason
+            .is_some_and(|it| it.contains("another XDP program"))
+    );
+    pair.await_agent_forwarding(&streams);
 }
 
 #[test]
@@ -197,26 +180,15 @@ fn receive_queues_without_a_worker_are_reported() {
     let setup = AgentSetup {
         workers: "count = 1",
         underlay: "queues = 1",
-        hooks: Some(TestAttachMode::Xdp),
+        // The tc programs get the other queue's packets.
+        slow_path: "on_exit = 'fail-closed'",
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
-    let mut agent = bed.agent_with(&a, &[&web], &[], &setup);
+    let agent = bed.agent_with(&a, &[&web], &[], &setup);
     let reason = agent.status().underlay.device.and_then(|it| it.reason);
     assert!(reason.is_some_and(|it| it.contains("1 of its 2 queues")));
-    agent.stop();
-    // The other queue's packets would be dropped.
-    agent.edit_config(
-        "[kernel_fallback]",
-        "[kernel_fallback]\non_exit = 'fail-closed'",
-    );
-    agent.start();
-    assert!(
-        underlay_problem(&agent).contains("2 receive queues"),
-        "{}",
-        underlay_problem(&agent)
-    );
-    a.namespace.run("ethtool -L eth0 rx 1");
-    wait_for("the underlay", || underlay_problem(&agent).is_empty());
+    assert_eq!(underlay_problem(&agent), "");
 }
 
 #[test]
@@ -392,10 +364,10 @@ fn virtual_addresses_are_not_taken_for_the_nodes_own() {
     wait_for("the node's own", || own() == chosen);
 }
 
-/// Checks the reason that the agent logs when it falls back to generic XDP on a veth. The veth
+/// Checks the reason that the agent logs when it falls back to tc on a veth. The veth
 /// driver supports native XDP, so the log must blame the veth's queue count and not the driver.
 #[test]
-fn generic_xdp_fallback_logs_its_reason() {
+fn the_fallback_to_tc_logs_its_reason() {
     let mut bed = Testbed::new();
     let a = bed.node(1, 2);
     let web = bed.pod(&a, "web", 2);
@@ -404,7 +376,7 @@ fn generic_xdp_fallback_logs_its_reason() {
     let log = agent.log();
     let line = log
         .lines()
-        .find(|line| line.contains("generic mode"))
+        .find(|line| line.contains("tc instead of XDP"))
         .unwrap_or_else(|| panic!("{log}"));
     assert!(
         line.contains("fewer receive queues")
@@ -424,7 +396,7 @@ fn commands_are_served_when_file_descriptors_run_out() {
     let setup = AgentSetup {
         workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 64"),
         // tc mode needs too few file descriptors for this test.
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let mut agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);

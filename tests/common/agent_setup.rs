@@ -24,6 +24,8 @@ pub struct AgentSetup<'a> {
     pub workers: &'a str,
     /// Lines for the `[underlay]` configuration table.
     pub underlay: &'a str,
+    /// Lines for the `[ebpf]` configuration table.
+    pub ebpf: &'a str,
     /// The attach mode of the eBPF programs. If it is `None`, the environment variable
     /// `VIADUCT_TEST_HOOKS` selects the mode.
     pub hooks: Option<TestAttachMode>,
@@ -102,7 +104,7 @@ impl Testbed {
         } else {
             "max_pods = 16"
         };
-        let [hook, hooks] = setup
+        let hooks = setup
             .hooks
             .unwrap_or_else(TestAttachMode::from_env)
             .config_lines();
@@ -113,12 +115,13 @@ impl Testbed {
             ""
         };
         let mut config = format!(
-            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{hook}\n{}\n[ebpf]\n{in_tc}\n{hooks}\n[workers]\n{}\n{max_ports}\n\
+            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{}\n[ebpf]\n{in_tc}\n{}\n{hooks}\n[workers]\n{}\n{max_ports}\n\
              [kernel_fallback]\n{}\n[runtime]\ndirectory = \"{}\"\nbpffs = \"{BPFFS}/{}\"\n\
              [[networks]]\nname = \"default\"\nvni = 1\nvtep_mac = \"{}\"\n\
              pod_prefixes = [\"10.244.{n}.0/24\", \"fd00:10:244:{n}::/64\"]\n\
              cluster_prefixes = [\"10.244.0.0/16\", \"fd00:10:244::/48\"]\n{}\n",
             setup.underlay,
+            setup.ebpf,
             setup.workers,
             setup.slow_path,
             self.directory.path().display(),

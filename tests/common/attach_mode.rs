@@ -14,32 +14,23 @@ pub fn clsact() -> bool {
 /// The attach mode of an agent's eBPF programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestAttachMode {
-    /// XDP, with AF_XDP sockets on all devices.
-    Xdp,
     /// The programs attach at tc with the eBPF fast path disabled, so the userspace workers forward
     /// all packets.
     Tc,
     /// The programs attach at tc with the eBPF fast path enabled. This is Viaduct's default mode.
     FastPath,
-    /// The programs attach at XDP on the underlay interface, and at tc on pod interfaces. The tc
-    /// programs have the fast path enabled.
-    XdpUnderlay,
-    /// The programs attach at tc on the underlay interface, and pods have AF_XDP sockets.
-    XskPods,
     /// AF_XDP mode.
     AfXdp,
 }
 
 impl TestAttachMode {
     /// Returns the attach mode for tests that do not choose one. `VIADUCT_TEST_HOOKS` selects
-    /// `af-xdp`, `xdp`, `tc` or `xdp-underlay`. Any other value selects the default mode. The value
-    /// `clsact` also selects the default mode, but with clsact filters instead of tcx links.
+    /// `af-xdp` or `tc`. Any other value selects the default mode. The value `clsact`
+    /// also selects the default mode, but with clsact filters instead of tcx links.
     pub fn from_env() -> Self {
         match std::env::var("VIADUCT_TEST_HOOKS").as_deref() {
-            Ok("xdp") => Self::Xdp,
             Ok("af-xdp") => Self::AfXdp,
             Ok("tc") => Self::Tc,
-            Ok("xdp-underlay") => Self::XdpUnderlay,
             _ => Self::FastPath,
         }
     }
@@ -59,23 +50,15 @@ impl TestAttachMode {
 
     /// Returns whether this mode has the fast path.
     pub fn has_fast_path(self) -> bool {
-        matches!(self, Self::FastPath | Self::XdpUnderlay | Self::AfXdp)
+        self != Self::Tc
     }
 
-    /// Returns whether the workers have AF_XDP sockets on the underlay.
-    pub fn has_underlay_xsk(self) -> bool {
-        matches!(self, Self::Xdp | Self::XdpUnderlay | Self::AfXdp)
-    }
-
-    /// Returns the configuration lines for `[underlay]` and for `[ebpf]`.
-    pub const fn config_lines(self) -> [&'static str; 2] {
+    /// Returns the configuration lines that follow the header `[ebpf]`.
+    pub const fn config_lines(self) -> &'static str {
         match self {
-            Self::Xdp => ["hook = \"xdp\"", "pods = \"xsk\""],
-            Self::Tc => ["hook = \"tc\"", "pods = \"tc\"\nfast_path = false"],
-            Self::FastPath => ["", ""],
-            Self::AfXdp => ["", "[af_xdp]\nenabled = true"],
-            Self::XskPods => ["", "pods = \"xsk\""],
-            Self::XdpUnderlay => ["hook = \"xdp\"", ""],
+            Self::Tc => "fast_path = false",
+            Self::FastPath => "",
+            Self::AfXdp => "[af_xdp]\nenabled = true",
         }
     }
 }

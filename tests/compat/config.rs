@@ -167,7 +167,7 @@ fn every_key(example: &str) {
         (10_000_000, 500_000)
     );
 
-    // Encryption excludes XDP on the underlay.
+    // That release does not combine encryption with XDP on the underlay.
     let encryption = example
         .find("\n#[encryption]")
         .zip(example.find("\n[kernel_fallback]"));

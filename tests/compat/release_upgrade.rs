@@ -10,9 +10,10 @@ use viaduct_api::ports::PortState;
 
 use super::config::convert;
 use crate::common::{
-    AgentSetup, Node, Pod, SERVICE, SystemdMachine, Testbed, VtepAnnotation, run_ok, vtep_mac,
-    wait_for,
+    AgentSetup, Node, NodePair, Pod, SERVICE, SystemdMachine, Testbed, VtepAnnotation, run_ok,
+    vtep_mac, wait_for,
 };
+use crate::pods::bandwidth_limits::assert_capped;
 use crate::tooling::package::build_package;
 
 /// Returns a Service with `far` as its backend, and a policy that denies pings to both pods.
@@ -61,6 +62,55 @@ fn service_replies(client: &UdpSocket, backend: &UdpSocket) -> bool {
 #[test]
 #[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
 fn a_node_of_the_release_keeps_its_service_and_policy_connections() {
+    assert_upgrade_keeps_connections("", "");
+}
+
+/// With these keys, the release has native XDP programs that steer and decapsulate.
+#[test]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
+fn a_node_with_xsk_pods_or_an_xdp_underlay_keeps_its_connections() {
+    let (xsk, xdp) = ("pods = 'xsk'", "hook = 'xdp'");
+    for (ebpf, underlay) in [(xsk, ""), ("", xdp), (xsk, xdp)] {
+        assert_upgrade_keeps_connections(ebpf, underlay);
+    }
+}
+
+/// Without the kernel fallback, the release gives a limited pod an XDP program and an IFB device.
+#[test]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
+fn a_limited_pod_without_the_fallback_keeps_its_connections_and_its_limit() {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    let mut pair = NodePair::new(&AgentSetup {
+        slow_path: "enabled = false",
+        program: Some(&released),
+        ..AgentSetup::default()
+    });
+    let [web, far] = &pair.pods;
+    web.add_host_routes(&pair.nodes[0]);
+    far.add_host_routes(&pair.nodes[1]);
+    let limits = "[[pods]]\negress_rate = 20000000\ningress_rate = 20000000";
+    pair.agents[0].reload(|it| it.replace("[[pods]]", limits));
+    web.namespace.await_ping(&far.v4());
+    let streams = pair.streams();
+    pair.await_agent_forwarding(&streams);
+    pair.agents[0].stop();
+    pair.agents[0].program = None;
+    pair.agents[0].start();
+    pair.await_agent_forwarding(&streams);
+    drop(streams);
+    assert_capped(&web.namespace, &far.namespace, &far.v4());
+    assert_capped(&far.namespace, &web.namespace, &web.v4());
+    let host = &pair.nodes[0].namespace;
+    assert_eq!(
+        host.run("ip link show type ifb")
+            .matches("viaductb")
+            .count(),
+        0
+    );
+    assert!(!host.run("ip link show veth-web").contains("xdp"));
+}
+
+fn assert_upgrade_keeps_connections(ebpf: &str, underlay: &str) {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     let mut bed = Testbed::new();
     let nodes = [1, 2].map(|n| bed.node(n, 1));
@@ -78,6 +128,8 @@ fn a_node_of_the_release_keeps_its_service_and_policy_connections() {
             bed.manifests().display()
         ),
         program: Some(&released),
+        ebpf,
+        underlay,
         ..AgentSetup::default()
     };
     let mut agents = [0, 1].map(|it| bed.agent_with(&nodes[it], &[&pods[it]], &[], &setup));

@@ -97,8 +97,9 @@ fn fast_path_forwards_jumbo_packets() {
     );
 }
 
-/// Checks that the workers alone forward packets of all sizes intact, and drop none.
-fn assert_workers_forward_all_sizes(pair: &NodePair) {
+/// Checks that the workers forward packets of all sizes intact, and drop none. They get all but
+/// `first_packets` of a flow.
+fn assert_workers_forward_all_sizes(pair: &NodePair, first_packets: u64) {
     let [web, far] = &pair.pods;
     web.namespace.await_ping(&far.v4());
     web.namespace.await_ping(&far.v6());
@@ -116,7 +117,7 @@ fn assert_workers_forward_all_sizes(pair: &NodePair) {
         let after = pair.agents[0].status().workers;
         let received = after.iter().zip(before);
         let received: u64 = received.map(|(a, b)| a.rx_packets - b.rx_packets).sum();
-        assert!(received >= 2 * echo.answered, "{received}");
+        assert!(received + first_packets >= 2 * echo.answered, "{received}");
         web.tcp(far, &address, 2_000_000);
     }
     assert_eq!(pair.kernel_packets(), kernel);
@@ -124,39 +125,19 @@ fn assert_workers_forward_all_sizes(pair: &NodePair) {
 
 #[test]
 fn workers_forward_jumbo_packets_in_af_xdp_mode() {
-    let pair = pair_with(TestAttachMode::Xdp, UNDERLAY_MTU, 2);
-    assert_workers_forward_all_sizes(&pair);
-    // The second worker has no underlay queue, so it hands off the packets of some flows.
-    let [web, far] = &pair.pods;
-    let handed_off = || pair.agents[0].query("status")["workers"][1]["handed_over"].as_u64();
-    let before = handed_off();
-    wait_for("a jumbo packet to be handed off", || {
-        assert_eq!(web.udp(far, &far.v4(), &[8000]).lost, 0);
-        handed_off() > before
-    });
+    // The second worker has no underlay queue, so it sends through its upcall veth. The fast path
+    // forwards a flow's first packet in each direction.
+    assert_workers_forward_all_sizes(&pair_with(TestAttachMode::AfXdp, UNDERLAY_MTU, 2), 2);
 }
 
 #[test]
 fn workers_forward_jumbo_packets_over_the_upcall_veth() {
-    assert_workers_forward_all_sizes(&jumbo_pair(TestAttachMode::Tc));
-}
-
-#[test]
-fn xdp_decapsulates_jumbo_packets_on_the_fast_path() {
-    let pair = jumbo_pair(TestAttachMode::XdpUnderlay);
-    let [web, far] = &pair.pods;
-    web.namespace.await_ping(&far.v4());
-    let by_workers = || pair.agents[1].status().workers[0].rx_packets;
-    wait_for("jumbo pings to bypass the workers", || {
-        let before = by_workers();
-        assert!(ping_unfragmented(&web.namespace, &far.v4(), POD_MTU - 28));
-        by_workers() == before
-    });
+    assert_workers_forward_all_sizes(&jumbo_pair(TestAttachMode::Tc), 0);
 }
 
 #[test]
 fn a_worker_fragments_a_jumbo_packet_into_jumbo_fragments() {
-    let pair = jumbo_pair(TestAttachMode::Xdp);
+    let pair = jumbo_pair(TestAttachMode::AfXdp);
     let [web, far] = &pair.pods;
     pair.nodes[0].namespace.run("ip link set eth0 mtu 4000");
     wait_for("the smaller MTU", || {
@@ -179,8 +160,7 @@ fn a_worker_fragments_a_jumbo_packet_into_jumbo_fragments() {
     assert_eq!(pair.kernel_packets(), kernel);
 }
 
-/// Checks that the workers' limit delays jumbo packets in both directions, and loses none. The
-/// underlay is at tc, so the packets also cross the upcall veth.
+/// Checks that a limit delays the workers' jumbo packets in both directions, and loses none.
 #[test]
 fn bandwidth_limits_apply_to_jumbo_packets() {
     let pair = pair_with_fallback(TestAttachMode::FastPath, UNDERLAY_MTU, 1, "enabled = false");
@@ -189,13 +169,13 @@ fn bandwidth_limits_apply_to_jumbo_packets() {
     far.add_host_routes(&pair.nodes[1]);
     let interface = "interface = \"veth-web\"";
     for key in ["egress_rate", "ingress_rate"] {
-        let limit = format!("{interface}\n{key} = 2000000");
+        let limit = format!("{interface}\n{key} = 800000");
         pair.agents[0].reload(|text| text.replace(interface, &limit));
         far.namespace.await_ping(&web.v4());
-        // At 2 Mbit/s, these 40 packets need 1.3 seconds, less the burst. Load only slows them.
+        // These 14 packets fit in the queue. They need 1.1 seconds, less the burst.
         let start = std::time::Instant::now();
-        let at_once = ["-M", "do", "-l", "40"];
-        assert_eq!(far.namespace.ping_with(&at_once, &web.v4(), 40, 8000), 40);
+        let at_once = ["-M", "do", "-l", "14"];
+        assert_eq!(far.namespace.ping_with(&at_once, &web.v4(), 14, 8000), 14);
         assert!(start.elapsed().as_millis() > 800, "{key}");
         pair.agents[0].reload(|text| text.replace(&limit, interface));
     }

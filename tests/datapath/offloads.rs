@@ -275,7 +275,7 @@ fn ingress_offloads_match_between_fast_path_and_workers() {
     };
     let (fast_path, fast_path_packets) = site.with_agent(TestAttachMode::FastPath, sent);
     let (workers, none) = site.with_agent(TestAttachMode::Tc, sent);
-    let (in_xdp, _) = site.with_agent(TestAttachMode::Xdp, sent);
+    let (in_xdp, _) = site.with_agent(TestAttachMode::AfXdp, sent);
     assert!(in_xdp.iter().all(|frame| !contains_bytes(frame, b"tagged")));
     assert!(
         fast_path_packets > COUNT as u64 / 3,

@@ -120,7 +120,8 @@ fn node_stays_reachable_and_cleanup_restores_it() {
     };
     let before = a.namespace.run("ethtool -k eth0");
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
+        underlay: "xdp = 'native'",
         ..AgentSetup::default()
     };
     let mut agent = bed.agent_with(&a, &[&web], &borrowed(&peers(&[2])), &setup);
@@ -134,13 +135,15 @@ fn node_stays_reachable_and_cleanup_restores_it() {
     reachable("stopped with SIGSTOP");
     agent.signal("-CONT");
     agent.kill();
-    assert_eq!(xdp(&a.namespace), 2, "the links are pinned");
+    wait_for("only the native link to stay pinned", || {
+        xdp(&a.namespace) == 1
+    });
     reachable("after SIGKILL");
     // A new agent takes over, and stops cleanly.
     agent.start();
     reachable("with a successor");
     agent.stop();
-    assert_eq!(xdp(&a.namespace), 2, "after a clean stop");
+    wait_for("the same after a clean stop", || xdp(&a.namespace) == 1);
     reachable("after a clean stop");
     // `cleanup` removes what a stopped or killed agent left behind.
     for end in [TestAgent::stop, TestAgent::kill] {

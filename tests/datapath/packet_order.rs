@@ -7,20 +7,11 @@ const CHANGES: u16 = 40;
 
 #[test]
 fn flow_stays_ordered_across_route_changes() {
-    assert_no_reordering(TestAttachMode::FastPath);
-}
-
-#[test]
-fn flow_stays_ordered_with_xdp_underlay() {
-    assert_no_reordering(TestAttachMode::XdpUnderlay);
-}
-
-fn assert_no_reordering(hooks: TestAttachMode) {
     // Pin the worker to the sender's CPU, so that all packets share its queues. Packets sent from
     // two CPUs can be reordered in the veths between the nodes, on any datapath.
     let workers = format!("count = 1\ncpus = [{}]", last_cpu());
     let pair = NodePair::new(&AgentSetup {
-        hooks: Some(hooks),
+        hooks: Some(TestAttachMode::FastPath),
         workers: &workers,
         ..AgentSetup::default()
     });

@@ -145,10 +145,7 @@ fn workers_and_kernel_deliver_the_same_packets() {
             pair.nodes[0].udp_count("InCsumErrors") + agent.dropped("bad-outer-checksum")
         }
         TestAttachMode::FastPath => pair.nodes[0].udp_count("InCsumErrors"),
-        TestAttachMode::Tc
-        | TestAttachMode::Xdp
-        | TestAttachMode::XskPods
-        | TestAttachMode::XdpUnderlay => agent.dropped("bad-outer-checksum"),
+        TestAttachMode::Tc => agent.dropped("bad-outer-checksum"),
     };
     assert!(bad_checksums > 0);
     assert_eq!(agent.port("veth-web").punts, punted);

@@ -63,8 +63,8 @@ fn fast_path_bypasses_workers_and_keeps_pod_offloads() {
 #[test]
 fn offloaded_packets_bypass_workers_with_xdp_underlay() {
     offloaded_packets_bypass_workers(&NodePair::new(&AgentSetup {
-        hooks: Some(TestAttachMode::XdpUnderlay),
-        ..AgentSetup::default()
+        underlay: "hook = 'xdp'",
+        ..fast_path_setup()
     }));
 }
 
@@ -202,12 +202,11 @@ fn pod_attach_mode_switches_on_reload() {
     let before = rx_by_datapath(agent, "veth-web");
     for address in [far.v4(), far.v6()] {
         wait_for(&address, || web.namespace.ping(&address, 1, 56) == 1);
-        web.tcp(far, &address, 500_000);
+        assert_eq!(web.udp(far, &address, &[64; 50]).answered, 50);
     }
-    let [fast_path, workers] = rx_by_datapath(agent, "veth-web");
-    assert_eq!(fast_path, before[0], "its packets come by its own queue");
-    // 1 MB in packets of 1,450 bytes.
-    assert!(workers > before[1] + 700, "{workers}");
+    // The fast path forwards the first packet of each flow.
+    let [_, workers] = rx_by_datapath(agent, "veth-web");
+    assert!(workers >= before[1] + 2 * 49, "{workers}");
     agent.reload(|file| file.replace(&with, own));
     wait_for("a tc program at the pod", || hook() == Some(Hook::Tc));
     wait_for("its packets", || web.namespace.ping(&far.v4(), 1, 56) == 1);

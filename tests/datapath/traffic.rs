@@ -5,10 +5,9 @@ use crate::common::{
 };
 
 /// Starts two nodes with `queues` queues on every interface.
-fn start_pair(queues: u8, workers: &str, hooks: Option<TestAttachMode>) -> NodePair {
+fn start_pair(queues: u8, workers: &str) -> NodePair {
     let setup = AgentSetup {
         workers,
-        hooks,
         ..AgentSetup::default()
     };
     NodePair::with_queues(&setup, queues, queues, |_| {})
@@ -23,7 +22,7 @@ fn sizes(largest: usize) -> Vec<usize> {
 
 #[test]
 fn udp_and_sctp_arrive_intact() {
-    let pair = start_pair(1, LONG_HEARTBEAT, None);
+    let pair = start_pair(1, LONG_HEARTBEAT);
     // This check runs first, because it reads counters that must start at zero.
     udp_of_every_size_arrives_byte_for_byte_in_both_directions(&pair);
     sctp_leaves_with_a_good_crc32c_and_a_complete_one_is_not_touched(&pair);
@@ -54,7 +53,7 @@ fn udp_of_every_size_arrives_byte_for_byte_in_both_directions(pair: &NodePair) {
 /// exceed the pod's MTU, and only the first fragment contains the UDP ports.
 #[test]
 fn pod_fragments_pass_unchanged() {
-    let pair = start_pair(2, "count = 2", None);
+    let pair = start_pair(2, "count = 2");
     let [web, far] = &pair.pods;
     for address in [far.v4(), far.v6()] {
         for size in [1500, 3000, 9000] {
@@ -72,26 +71,30 @@ fn worker_rx_packets(agent: &TestAgent) -> Vec<u64> {
     workers.iter().map(|worker| worker.rx_packets).collect()
 }
 
-/// Checks that many flows spread over every queue of the pod interface and of the underlay. Traffic
+/// Checks that many flows spread over every worker and every queue of the underlay. Traffic
 /// flows in one direction, so each node's workers receive from only one device: the pod interface
 /// on the sending node, and the underlay on the receiving node.
 #[test]
-fn many_flows_use_every_queue_of_pod_and_underlay() {
+fn many_flows_use_every_worker_and_underlay_queue() {
     // Enough flows that no queue falls below an eighth by chance.
     const FLOWS: u32 = 192;
     const PACKETS_PER_FLOW: u32 = 16;
     const TOTAL_PACKETS: u64 = (FLOWS * PACKETS_PER_FLOW) as u64;
     let workers = format!("count = 2\n{LONG_HEARTBEAT}");
-    let pair = start_pair(2, &workers, Some(TestAttachMode::Xdp));
+    let setup = AgentSetup {
+        workers: &workers,
+        // Generic XDP would get all packets on the first queue.
+        underlay: "xdp = 'native'",
+        hooks: Some(TestAttachMode::AfXdp),
+        ..AgentSetup::default()
+    };
+    let pair = NodePair::with_queues(&setup, 2, 2, |_| {});
     for (from, address) in [(0, pair.pods[1].v4()), (1, pair.pods[0].v6())] {
         let to = 1 - from;
         let queues = || {
-            let mut seen = Vec::new();
-            for (node, interface) in [(from, "veth-web"), (to, "eth0")] {
-                for queue in 0..2 {
-                    seen.push(pair.nodes[node].redirected(interface, queue));
-                }
-            }
+            let mut seen = [0, 1]
+                .map(|it| pair.nodes[to].redirected("eth0", it))
+                .to_vec();
             seen.extend(worker_rx_packets(&pair.agents[from]));
             seen.extend(worker_rx_packets(&pair.agents[to]));
             seen
@@ -102,7 +105,7 @@ fn many_flows_use_every_queue_of_pod_and_underlay() {
         assert!(flows.received >= TOTAL_PACKETS * 98 / 100, "{flows:?}");
         let forwarded: Vec<u64> = queues().iter().zip(&before).map(|(a, b)| a - b).collect();
         println!("{forwarded:?}");
-        // Queues of the sender's pod and the receiver's underlay, then workers.
+        // Queues of the receiver's underlay, then workers.
         for (at, n) in forwarded.iter().enumerate() {
             assert!(*n >= TOTAL_PACKETS / 8, "number {at} of {forwarded:?}");
         }

@@ -145,7 +145,6 @@ fn findings_are_available_as_json() {
 fn all_problems_are_reported_at_once() {
     let mut bed = Testbed::new();
     let a = node(&mut bed);
-    a.namespace.run("ip link set eth0 mtu 9300");
     a.namespace.run("ip link set veth-web down");
     let socat = a
         .namespace
@@ -162,17 +161,15 @@ fn all_problems_are_reported_at_once() {
          [metrics]\nlisten = [\"192.0.2.77\"]",
         vtep_mac(2)
     );
-    let own = "interface = \"eth0\"";
-    let text = config(&bed, "bad", &more).replacen(own, &format!("{own}\nhook = \"xdp\""), 1);
+    let text = config(&bed, "bad", &more);
     let report = run_check(&bed, &a.namespace, "env", &text, false);
     for word in [
-        "checked.toml:4: underlay eth0: its MTU is 9300",
         "pod veth-web on veth-web: its interface is down",
         "pod veth-gone on veth-gone: its interface does not exist",
         "192.0.2.1 is this host's own address",
         "UDP port 17946 is in use",
         "cannot serve metrics at 192.0.2.77:7951: Cannot assign requested address",
-        "the agent would start; warnings above: 6",
+        "the agent would start; warnings above: 5",
     ] {
         assert!(report.contains(word), "{word}: {report}");
     }
@@ -256,7 +253,6 @@ fn missing_privileges_are_reported() {
     for (dropped, name) in [
         ("-net_admin", "CAP_NET_ADMIN"),
         ("-net_raw", "CAP_NET_RAW"),
-        ("-bpf,-sys_admin", "CAP_BPF"),
         ("-sys_admin", "CAP_SYS_ADMIN"),
     ] {
         let wrapper = format!("setpriv --bounding-set {dropped} --inh-caps {dropped}");

@@ -376,7 +376,7 @@ fn losing_prefix_conflict_makes_node_not_ready() {
 /// reach a worker's AF_XDP socket, and packets that eBPF programs drop.
 #[test]
 fn drops_lists_socket_and_ebpf_drops() {
-    overflow_stalled_worker(TestAttachMode::Xdp, DropVerdict::Kernel);
+    overflow_stalled_worker(TestAttachMode::AfXdp, DropVerdict::Kernel);
     overflow_stalled_worker(TestAttachMode::FastPath, DropVerdict::Hook);
 }
 

@@ -58,7 +58,7 @@ fn path_faults_are_distinguished() {
         notes.contains("the underlay eth0 has the driver veth and 1 receive queue"),
         "{notes}"
     );
-    let copies = if mode.has_underlay_xsk() {
+    let copies = if mode == TestAttachMode::AfXdp {
         "in copy mode, because"
     } else {
         "its eBPF program runs at tc"

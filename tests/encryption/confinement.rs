@@ -118,7 +118,7 @@ fn pair_without_dnat(hooks: &str) -> (NodePair, Wire) {
         static_agent(bed, node, &[pod], &[3 - node.n], &setup)
     });
     let agent = &mut pair.agents[0];
-    agent.edit_config("pods = \"tc\"", &format!("pods = '{hooks}'"));
+    agent.edit_config("fast_path = false", hooks);
     agent.edit_config("\"192.0.2.2\"]", "'192.0.2.2', '198.51.100.2']");
     agent.stop();
     agent.start();
@@ -154,7 +154,7 @@ fn packets_for_a_service_do_not_leave_through_the_underlay_without_dnat() {
 
 #[test]
 fn nothing_for_other_nodes_leaves_through_another_interface() {
-    for hooks in ["tc", "xsk"] {
+    for hooks in ["fast_path = false", "pods = 'xsk'"] {
         let (mut pair, _wire) = pair_without_dnat(hooks);
         let host = pair.nodes[0].namespace.clone();
         let pod = pair.pods[0].namespace.clone();

@@ -167,7 +167,7 @@ fn packets_from_af_xdp_workers_are_encrypted() {
     });
     exchange(&pair);
     for agent in &mut pair.agents {
-        agent.edit_config("pods = \"tc\"", "pods = \"xsk\"");
+        agent.edit_config("fast_path = false", "pods = 'xsk'");
         agent.stop();
         agent.start();
     }

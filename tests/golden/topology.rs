@@ -220,9 +220,10 @@ fn api_server(bed: &Testbed, node: &Node) -> Process {
 }
 
 fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent; 3] {
-    let start = |node, pods: &[Pod], hooks, more: String| {
+    let start = |node, pods: &[Pod], underlay, more: String| {
         let setup = AgentSetup {
-            hooks: Some(hooks),
+            underlay,
+            hooks: Some(TestAttachMode::FastPath),
             more: &more,
             ..AgentSetup::default()
         };
@@ -268,9 +269,9 @@ fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent;
         bed.directory.path().display(),
     );
     [
-        start(&nodes[0], &pods[0], TestAttachMode::XdpUnderlay, first),
-        start(&nodes[1], &pods[1], TestAttachMode::FastPath, second),
-        start(&nodes[2], &[], TestAttachMode::FastPath, third),
+        start(&nodes[0], &pods[0], "hook = 'xdp'", first),
+        start(&nodes[1], &pods[1], "", second),
+        start(&nodes[2], &[], "", third),
     ]
 }
 

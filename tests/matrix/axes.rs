@@ -24,10 +24,7 @@ macro_rules! axes {
 
 // The first value of each axis is its baseline.
 axes! {
-    0 attachment: Attachment {
-        Tc "tc", XdpUnderlay "xdp-underlay", XskPods "xsk-pods", NoFastPath "no-fast-path",
-        AfXdp "af-xdp"
-    }
+    0 attachment: Attachment { Tc "tc", NoFastPath "no-fast-path", AfXdp "af-xdp" }
     1 tunnel: Tunnel { Vxlan4 "vxlan4", Vxlan6 "vxlan6", Native "native", Encrypted "encrypted" }
     2 services: Services {
         Dnat "dnat", KubeProxy "kube-proxy", SocketLb "socket-lb", FastNodePorts "fast-node-ports",
@@ -61,12 +58,8 @@ axes! {
 /// The pairs of values that `viaduct check` rejects.
 pub(super) const REJECTED: &[&str] = &[
     "no-fast-path,native",
-    "xdp-underlay,native",
-    "xdp-underlay,encrypted",
     "no-fast-path,fast-node-ports",
-    "xdp-underlay,fast-node-ports",
     "no-fast-path,big-tcp",
-    "xdp-underlay,big-tcp",
     "dsr,big-tcp",
     "encrypted,big-tcp",
 ];
@@ -178,6 +171,6 @@ impl fmt::Display for Combination {
 #[test]
 fn shrinking_keeps_only_the_values_that_cause_a_failure() {
     let fails = |it: Combination| it.services() == Services::Dsr && it.host() != Host::Plain;
-    let found = Combination::parse("xsk-pods,vxlan6,dsr,bandwidth,rp-filter-2,kill");
+    let found = Combination::parse("af-xdp,vxlan6,dsr,bandwidth,rp-filter-2,kill");
     assert_eq!(found.shrink(fails).to_string(), "tc,dsr,rp-filter-2");
 }

@@ -45,8 +45,6 @@ impl Combination {
         AgentSetup {
             hooks: Some(match self.attachment() {
                 Attachment::Tc => TestAttachMode::FastPath,
-                Attachment::XdpUnderlay => TestAttachMode::XdpUnderlay,
-                Attachment::XskPods => TestAttachMode::XskPods,
                 Attachment::NoFastPath => TestAttachMode::Tc,
                 Attachment::AfXdp => TestAttachMode::AfXdp,
             }),

@@ -36,8 +36,8 @@ const SUBSET: [&str; 6] = [
     "tc,encrypted,socket-lb,both-policies,host-port,second-nic,restart,bgp,dns-cache,egress-ip",
     "af-xdp,vxlan4,dsr,ingress-policy,plain-pod,rp-filter-1,backend-replaced,memif,viaduct-dns",
     "tc,native,fast-node-ports,added-policy,big-tcp,forward-drop,kill",
-    "xdp-underlay,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill,bgp",
-    "xsk-pods,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event,renamed-dns,host-policy",
+    "af-xdp,vxlan6,dsr,no-policy,one-way-bandwidth,rp-filter-2,kill,bgp",
+    "af-xdp,vxlan4,dnat,cilium-policy,wide-ports,no-masquerade,no-event,renamed-dns,host-policy",
     "no-fast-path,vxlan6,kube-proxy,domain-policy,bandwidth,plain-host,restart,dns-cache-on-cluster-ip",
 ];
 const CLUSTERS_AT_ONCE: usize = 2;
@@ -115,14 +115,14 @@ fn only_the_listed_pairs_are_rejected() {
     let with_big_tcp = |it| [it, Combination::parse(&format!("{it},big-tcp"))];
     for combination in Combination::product(3).into_iter().flat_map(with_big_tcp) {
         let setup = combination.agent_setup();
-        let [hook, hooks] = setup.hooks.expect("a mode").config_lines();
+        let hooks = setup.hooks.expect("a mode").config_lines();
         let encryption = if combination.tunnel() == Tunnel::Encrypted {
             "[encryption]"
         } else {
             ""
         };
         let config = format!(
-            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{hook}\n{}\n[ebpf]\n{hooks}\n\
+            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{}\n[ebpf]\n{hooks}\n\
              [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
              cluster_prefixes = ['10.244.0.0/16']\n{encryption}\n\
              [kubernetes]\nmanifests = '{}'\n{}\n",

@@ -335,10 +335,7 @@ impl Scenario {
             }
         }
         let combination = self.cluster.combination;
-        let lacks_fast_path = matches!(
-            combination.attachment(),
-            Attachment::XskPods | Attachment::NoFastPath
-        );
+        let lacks_fast_path = combination.attachment() == Attachment::NoFastPath;
         if !lacks_fast_path && combination.limits().is_empty() {
             assert!(self.cluster.topology.agents[0].status().fast_path_packets > 0);
         }

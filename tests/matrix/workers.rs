@@ -28,7 +28,6 @@ impl Cluster {
             && path.traffic != Traffic::FragmentedUdp
             && match self.combination.attachment() {
                 Attachment::Tc | Attachment::AfXdp => is_direct || is_service,
-                Attachment::XdpUnderlay | Attachment::XskPods => is_direct,
                 Attachment::NoFastPath => is_direct && !self.has_policy,
             }
     }
@@ -41,14 +40,7 @@ impl Cluster {
         match combination.attachment() {
             _ if is_limited(pod) || (is_local && is_limited(peer)) => [false; 2],
             Attachment::Tc => [false; 2],
-            // XDP leaves an outer UDP checksum to the workers.
-            Attachment::XdpUnderlay => {
-                let has_checksum = !is_local && combination.tunnel() == Tunnel::Vxlan6;
-                [false, has_checksum && !self.has_policy]
-            }
             Attachment::NoFastPath => [true; 2],
-            // Only XDP admits a flow under a policy, and this underlay has tc programs.
-            Attachment::XskPods => [true, is_local || !self.has_policy],
             Attachment::AfXdp => [true, is_local || combination.tunnel() != Tunnel::Encrypted],
         }
     }
@@ -79,7 +71,7 @@ impl Probe {
             [true, false].map(|to_pod| combination.limits().contains(&(server, to_pod)));
         let replies = match combination.attachment() {
             _ if has_egress_limit => ordinary[0],
-            Attachment::XskPods | Attachment::NoFastPath if has_ingress_limit => ordinary[0],
+            Attachment::NoFastPath if has_ingress_limit => ordinary[0],
             Attachment::NoFastPath => leased[0] + ordinary[0],
             _ => leased[0],
         };

@@ -168,11 +168,6 @@ fn without_the_fast_path() {
 }
 
 #[test]
-fn with_xdp_and_xsk_attachments() {
-    check(TestAttachMode::Xdp, WORKERS, WORKERS);
-}
-
-#[test]
 fn in_af_xdp_mode() {
     check(TestAttachMode::AfXdp, WORKERS, WORKERS);
 }

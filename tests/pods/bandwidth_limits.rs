@@ -1,5 +1,4 @@
-//! Tests of pod bandwidth limits. Qdiscs enforce them, together with the workers if there is no
-//! kernel fallback.
+//! Tests of pod bandwidth limits. Qdiscs enforce them, with or without the kernel fallback.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -9,8 +8,8 @@ use serde_json::{Value, json};
 use viaduct_api::ports::Hook;
 
 use crate::common::{
-    self, AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
-    Testbed, VtepAnnotation, local_api_config, rounds, vtep_mac, wait_for,
+    AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
+    TestAttachMode, Testbed, VtepAnnotation, local_api_config, rounds, vtep_mac, wait_for,
 };
 
 const RATE: f64 = 20_000_000.0;
@@ -66,6 +65,13 @@ fn assert_rate_limited(from: &Pod, to: &Pod) {
     assert!((0.8..1.03).contains(&(tcp / RATE)), "TCP: {tcp}");
 }
 
+fn qdisc_drops(agent: &TestAgent, reason: &str) -> u64 {
+    let rows = agent.drops().drops.into_iter();
+    rows.filter(|it| it.reason == reason)
+        .map(|it| it.packets)
+        .sum()
+}
+
 /// Checks that bandwidth limits are enforced. One pod has an egress limit of 20 Mbit/s, and another
 /// pod has an ingress limit of 20 Mbit/s.
 #[test]
@@ -86,12 +92,10 @@ fn pods_send_and_receive_at_their_rates() {
         assert!(ok, "{output}");
     }
     assert_rate_limited(&sends, &far);
-    // Egress packets queue in front of the worker, and the kernel drops them when the queue is
-    // full.
-    assert!(ra.port("veth-sends").kernel_drops > Some(1000));
-    assert_eq!(ra.dropped("rate-to-pod"), 0);
+    assert!(ra.port("veth-sends").workers.rx_packets > 10_000);
+    assert_eq!(qdisc_drops(&ra, "rate-to-pod"), 0);
     assert_rate_limited(&far, &receives);
-    assert!(ra.dropped("rate-to-pod") > 1000);
+    assert!(qdisc_drops(&ra, "rate-to-pod") > 1000);
     // The opposite direction is not limited.
     let free = received_rate(
         &far,
@@ -103,33 +107,98 @@ fn pods_send_and_receive_at_their_rates() {
     assert!(free > 1.5 * RATE, "{free}");
 }
 
-/// When a rate-limited pod is removed, the worker sends the pod's queued packets regardless of the
-/// limit. Those packets have already left the pod, so the kernel cannot forward them instead.
+/// Returns the name of the veth whose qdisc enforces the egress limit of a host's only limited pod.
+fn shaper(host: &Namespace) -> Option<String> {
+    let links = host.run("ip -brief link show type veth");
+    let mut names = links.lines().filter_map(|it| it.split('@').next());
+    names
+        .find(|it| it.starts_with("viaductb"))
+        .map(str::to_owned)
+}
+
 #[test]
-fn removing_limited_pod_flushes_queued_packets() {
+fn a_full_queue_delays_no_other_pod() {
     let mut bed = Testbed::new();
-    let (a, b) = (bed.node(1, 1), bed.node(2, 1));
-    let (far, web) = (bed.pod(&b, "far", 2), bed.pod(&a, "web", 3));
-    let ra = agent_without_fallback(&bed, &a, &[&web]);
-    let rb = bed.agent(&b, &[&far], &[(1, &vtep_mac(1))], "count = 1");
-    let (ok, output) = ra.command(&format!(
-        "pod add --interface {} --address {} --egress-rate 1000000",
-        web.interface,
-        web.v4(),
+    let node = bed.node(1, 1);
+    let [slow, web, db] =
+        [("slow", 2), ("web", 3), ("db", 4)].map(|(name, n)| bed.pod(&node, name, n));
+    let setup = AgentSetup {
+        slow_path: "enabled = false",
+        ebpf: "fast_path = false",
+        hooks: Some(TestAttachMode::FastPath),
+        ..AgentSetup::default()
+    };
+    for pod in [&slow, &web, &db] {
+        pod.add_host_routes(&node);
+    }
+    let agent = bed.agent_with(&node, &[&slow, &web, &db], &[], &setup);
+    agent.reload(|it| it.replacen("[[pods]]", "[[pods]]\ningress_rate = 1000", 1));
+    web.namespace.await_ping(&db.v4());
+    wait_for("the queue to be full", || {
+        web.udp_burst(&slow.v4(), 500);
+        qdisc_drops(&agent, "rate-to-pod") > 0
+    });
+    web.tcp(&db, &db.v4(), 300_000);
+    agent.assert_no_frame_leaks();
+}
+
+#[test]
+fn limits_hold_in_an_additional_network() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let (slow, free) = (bed.pod(&node, "slow", 2), bed.pod(&node, "free", 3));
+    let mut more = "[[networks]]\nname = 'red'\nvni = 2\n\
+                    pod_prefixes = ['10.244.1.0/24', 'fd00:10:244:1::/64']\n\
+                    cluster_prefixes = ['10.244.0.0/16', 'fd00:10:244::/48']\n"
+        .to_owned();
+    let limits = format!("egress_rate = {RATE}\ningress_rate = {RATE}\n");
+    for (pod, limits) in [(&slow, &*limits), (&free, "")] {
+        let (interface, v4, v6) = (&pod.interface, pod.v4(), pod.v6());
+        let entry = format!(
+            "[[pods]]\nnetwork = 'red'\ninterface = '{interface}'\naddresses = ['{v4}', '{v6}']\n{limits}"
+        );
+        more += &entry;
+    }
+    let setup = AgentSetup {
+        more: &more,
+        environment: SHORT_TIMERS,
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[], &[], &setup);
+    let host = &node.namespace;
+    let assert_both_capped = || {
+        slow.namespace.await_ping(&free.v4());
+        assert_capped(&slow.namespace, &free.namespace, &free.v4());
+        assert_capped(&free.namespace, &slow.namespace, &slow.v6());
+    };
+    assert_both_capped();
+    let counters = agent.port(&slow.interface).workers;
+    assert!(
+        counters.rx_bytes.min(counters.tx_bytes) > 1_000_000,
+        "{counters:?}"
+    );
+    assert_eq!(agent.status().bpf_verdicts.spoofed, 0);
+    assert_eq!(
+        slow.namespace.ping("192.0.2.1", 1, 56),
+        0,
+        "the network stays isolated"
+    );
+
+    host.run(&format!(
+        "ip link delete {}",
+        shaper(host).expect("a shaper")
     ));
-    assert!(ok, "{output}");
-    let flood = web.flood(&far.v4());
-    // Hundreds of packets queue up, and one is sent every half millisecond.
-    common::wait_for("the queue to be full", || {
-        ra.port(&web.interface).kernel_drops > Some(1000)
+    assert_both_capped();
+
+    host.run("tc qdisc replace dev veth-slow root handle 1: pfifo");
+    wait_for("the problem", || {
+        agent.problems_text().contains("pod veth-slow is policed")
     });
-    let (ok, output) = ra.command(&format!("pod del {}", web.interface));
-    assert!(ok, "{output}");
-    drop(flood);
-    assert_eq!(ra.dropped("rate-from-pod"), 0, "{:?}", ra.drops());
-    common::wait_for("the queued packets to arrive", || {
-        rb.traffic("underlay").rx_packets > 400
-    });
+    assert_both_capped();
+
+    agent.reload(|it| it.replace(&limits, ""));
+    wait_for("no shaper", || shaper(host).is_none());
+    slow.namespace.await_ping(&free.v4());
 }
 
 /// Checks that a pod's bandwidth limit applies to all workers together, and not to each worker
@@ -255,11 +324,11 @@ fn limited_pair(rate: f64, attach: &str) -> NodePair {
 
 #[test]
 fn one_qdisc_per_direction_shapes_and_counts_without_the_workers() {
-    for (attach, hook) in [("tc", Hook::Tc), ("xsk", Hook::Xdp)] {
+    for attach in ["tc", "xsk"] {
         let pair = limited_pair(100_000.0, attach);
         let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
         let before = agent.port(&web.interface);
-        assert_eq!(before.device.map(|it| it.hook), Some(hook));
+        assert_eq!(before.device.map(|it| it.hook), Some(Hook::Tc));
         for (from, to, reason) in [(web, far, "rate-from-pod"), (far, web, "rate-to-pod")] {
             let (_, explained) =
                 agent.command(&format!("explain --from {} --to {}", from.v4(), to.v4()));
@@ -330,12 +399,10 @@ fn without_the_fallback_host_traffic_is_shaped_or_policed() {
     host.await_ping(&slow.v4());
     assert_both_capped();
     agent.kill();
-    // Without the IFB device's qdisc, only the policer limits the pod's own packets.
-    let ifb = host.run("ip -brief link show type ifb");
-    let ifb = ifb.split_whitespace().find(|it| it.starts_with("viaductb"));
+    // Without the shaper's qdisc, only the policer limits the pod's own packets.
     host.run(&format!(
         "tc qdisc delete dev {} root",
-        ifb.expect("a device")
+        shaper(host).expect("a shaper")
     ));
     assert_both_capped();
     host.run("tc qdisc delete dev veth-slow root");
@@ -344,6 +411,7 @@ fn without_the_fallback_host_traffic_is_shaped_or_policed() {
     assert_both_capped();
     agent.cleanup();
     assert!(!host.run("tc qdisc").contains("tbf"));
+    assert_eq!(shaper(host), None);
 }
 
 #[test]
@@ -391,7 +459,7 @@ fn without_the_fallback_or_a_policer_host_traffic_is_blocked() {
 }
 
 #[test]
-fn workers_and_qdiscs_share_one_rate() {
+fn traffic_with_pods_and_hosts_shares_one_rate() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let (slow, free) = (bed.pod(&node, "slow", 2), bed.pod(&node, "free", 3));
@@ -452,14 +520,12 @@ fn a_blocked_pod_gets_an_event() {
 #[test]
 #[ignore = "a measurement: ./dev bench bandwidth"]
 fn tcp_goodput_against_the_limit() {
-    println!(
-        "\nTCP payload as a share of the limit\nMbit/s  attach  to pod  from pod  to host  from host"
-    );
-    let cases = [(1e7, "tc"), (1e8, "tc"), (1e9, "tc"), (1e8, "xsk")];
-    for (rate, attach) in cases.into_iter().take(rounds(1, cases.len())) {
-        let pair = limited_pair(rate, attach);
+    println!("\nTCP payload as a share of the limit\nMbit/s  to pod  from pod  to host  from host");
+    let rates = [1e7, 1e8, 1e9];
+    for rate in rates.into_iter().take(rounds(1, rates.len())) {
+        let pair = limited_pair(rate, "tc");
         let [web, far] = &pair.pods;
-        print!("{:6}  {attach:6}", rate / 1e6);
+        print!("{:6}", rate / 1e6);
         for (peer, address) in [
             (&far.namespace, &*far.v4()),
             (&pair.nodes[0].namespace, "192.0.2.1"),

@@ -78,8 +78,8 @@ fn pod_stays_isolated_without_the_fast_path() {
 }
 
 #[test]
-fn pod_stays_isolated_in_xdp_mode() {
-    assert_isolated_without_table(TestAttachMode::Xdp);
+fn pod_stays_isolated_in_af_xdp_mode() {
+    assert_isolated_without_table(TestAttachMode::AfXdp);
 }
 
 #[test]

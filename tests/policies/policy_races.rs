@@ -297,6 +297,6 @@ fn policy_changes_lose_no_packet_without_the_fast_path() {
 }
 
 #[test]
-fn policy_changes_lose_no_packet_in_xdp_mode() {
-    assert_policy_changes_lose_nothing(TestAttachMode::Xdp, [""; 2]);
+fn policy_changes_lose_no_packet_in_af_xdp_mode() {
+    assert_policy_changes_lose_nothing(TestAttachMode::AfXdp, [""; 2]);
 }

@@ -398,10 +398,7 @@ fn offloaded_connections_outlive_the_agent() {
     ];
     // The next connection goes to a backend on the other node.
     cluster.use_backends(&[&cluster.pods[2]]);
-    // With XDP on the underlay, the kernel forwards that backend's replies.
-    if TestAttachMode::from_env() != TestAttachMode::XdpUnderlay {
-        clients.push(EchoClient::new(&cluster.outside, PORTS[0], NODE[0]));
-    }
+    clients.push(EchoClient::new(&cluster.outside, PORTS[0], NODE[0]));
     for state in ["killed", "stopped"] {
         for client in &mut clients {
             if TestAttachMode::from_env().has_fast_path() {

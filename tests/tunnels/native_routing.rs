@@ -124,17 +124,35 @@ fn explain(agent: &TestAgent, arguments: &str) -> Explanation {
     decode(&agent.command(&format!("explain {arguments} -o json")).1)
 }
 
+/// Checks a worker as the receiver. Without the kernel fallback, it gets a limited pod's packets.
+fn check_worker_receives(setup: &AgentSetup<'_>) {
+    let pair = NodePair::new(&AgentSetup {
+        slow_path: "enabled = false",
+        ..*setup
+    });
+    let ([near, far], receiver) = (&pair.pods, &pair.agents[1]);
+    near.add_host_routes(&pair.nodes[0]);
+    far.add_host_routes(&pair.nodes[1]);
+    receiver.reload(|it| it.replace("[[pods]]", "[[pods]]\ningress_rate = 10000000000"));
+    let out = SwitchPort::new(&pair.nodes[0]);
+    for agent in &pair.agents {
+        await_native(agent, &[true, true]);
+    }
+    for to in [far.v4(), far.v6()] {
+        let delivered = || receiver.port(&far.interface).workers.tx_bytes;
+        let before = delivered();
+        wait_for("a worker to deliver native GSO packets", || {
+            out.await_only_native(|| near.tcp(far, &to, 1 << 18));
+            delivered() - before > 1 << 18
+        });
+    }
+}
+
 /// Checks each kind of receiver: the fast path, a worker and the host's kernel.
 fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
-    let mut pair = NodePair::new(setup);
-    let xsk_pod = pair.bed.pod(&pair.nodes[1], "xsk", 3);
+    check_worker_receives(setup);
+    let pair = NodePair::new(setup);
     let ([near, far], [sender, receiver]) = (&pair.pods, &pair.agents);
-    receiver.assert_command(&format!(
-        "pod add --interface {} --address {} --address {} --attach xsk",
-        xsk_pod.interface,
-        xsk_pod.v4(),
-        xsk_pod.v6(),
-    ));
     let [out, back] = pair.nodes.each_ref().map(SwitchPort::new);
     for agent in &pair.agents {
         await_native(agent, &[true, true]);
@@ -156,14 +174,6 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
         wait_for("fragments in VXLAN", || {
             let sent = out.during(|| assert!(fragments()));
             sent.native == 0 && sent.vxlan > 0
-        });
-    }
-    for to in [xsk_pod.v4(), xsk_pod.v6()] {
-        let delivered = || receiver.port(&xsk_pod.interface).workers.tx_bytes;
-        let before = delivered();
-        wait_for("a worker to deliver native GSO packets", || {
-            out.await_only_native(|| near.tcp(&xsk_pod, &to, 1 << 18));
-            delivered() - before > 1 << 18
         });
     }
     for host in ["10.244.2.0", "fd00:10:244:2::"] {

@@ -163,13 +163,9 @@ fn traffic_survives_mtu_changes() {
         ping.args(["-q", "-c1", "-W1", "-Mdo", "-s1422", &far.v4()]);
         ping.output().expect("ping runs").status.success()
     });
-    // The kernel takes over when the MTU exceeds the limit of AF_XDP mode. tc mode has none.
+    // No mode limits the MTU to a worker's buffers.
     set_mtu(9300);
-    if TestAttachMode::from_env().has_underlay_xsk() {
-        pair.await_kernel_forwarding(&streams);
-    } else {
-        pair.await_agent_forwarding(&streams);
-    }
+    pair.await_agent_forwarding(&streams);
     set_mtu(1500);
     pair.await_agent_forwarding(&streams);
 }
@@ -200,7 +196,8 @@ fn traffic_survives_interface_recreation() {
 fn added_queues_get_workers() {
     let setup = AgentSetup {
         workers: &format!("count = 2\n{LONG_HEARTBEAT}"),
-        hooks: Some(TestAttachMode::Xdp),
+        hooks: Some(TestAttachMode::AfXdp),
+        underlay: "xdp = 'native'",
         ..AgentSetup::default()
     };
     let pair = NodePair::with_queues(&setup, 4, 4, |node| {

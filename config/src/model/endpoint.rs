@@ -68,7 +68,7 @@ pub struct Endpoint {
     /// The limit on traffic to the pod, or `None` if unlimited.
     pub ingress: Option<RateConfig>,
     /// Where the eBPF program attaches to the pod's interface, at XDP or at tc. If `None`,
-    /// `ebpf.pods` applies. A pod with a rate limit always uses [`Hook::Xdp`].
+    /// `ebpf.pods` applies. A pod with a rate limit always uses [`Hook::Tc`].
     pub attach: Option<Hook>,
     /// The pod's namespace and labels, by which network policies select the pod. If `None`, the
     /// namespace and labels come from the Kubernetes Pod object, if one exists.
@@ -83,11 +83,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns whether qdiscs alone enforce a bandwidth limit of the pod. That needs the kernel
-    /// fallback, which serves the default network. Otherwise the workers limit what they forward.
+    /// Returns whether the pod's network has a kernel fallback, which serves only the default
+    /// network. `is_enabled` is the node's setting.
     #[must_use]
-    pub const fn is_shaped(&self, has_fallback: bool) -> bool {
-        self.has_limit() && has_fallback && self.network == 0
+    pub const fn has_fallback(&self, is_enabled: bool) -> bool {
+        is_enabled && self.network == 0
     }
 
     /// Returns whether the pod has a bandwidth limit in either direction.

@@ -8,7 +8,7 @@ use toml::Spanned;
 use super::host::absolute_path;
 use super::values::{UniqueValues, choice, number, required, underlay_address};
 use crate::model::{
-    Config, DEFAULT_ENCRYPTION_PORT, EncryptionConfig, EncryptionEngine, EncryptionMode, Hook,
+    Config, DEFAULT_ENCRYPTION_PORT, EncryptionConfig, EncryptionEngine, EncryptionMode,
     RoutingMode, WIREGUARD_KEY_VNI,
 };
 use crate::raw::{Encryption, EncryptionPeer};
@@ -61,10 +61,6 @@ pub(super) fn encryption(
 fn conflicts(config: &Config) -> impl Iterator<Item = &'static str> {
     let networks = || config.networks.iter();
     let all = [
-        (
-            config.underlay.hook == Some(Hook::Xdp),
-            "needs the tc programs on the underlay, which is attached with XDP",
-        ),
         (
             config.underlay.routing == RoutingMode::Auto,
             "cannot encrypt the packets that routing = \"auto\" sends without VXLAN",

@@ -138,10 +138,6 @@ pub(super) fn check_routing(
     };
     let conflicts = [
         (
-            underlay.hook == Some(Hook::Xdp),
-            "needs the tc program on the underlay, which is attached with XDP",
-        ),
-        (
             !hooks.settled,
             "needs the fast path, but ebpf.fast_path is false",
         ),
@@ -164,7 +160,7 @@ pub(super) fn check_big_tcp(
     problems: &mut ErrorCollector<'_>,
 ) {
     let why = match forwarding {
-        _ if !has_fast_path => "needs the fast path at the underlay's tc hook",
+        _ if !has_fast_path => "needs the fast path",
         crate::ForwardingMode::Dsr => "makes packets too large for forwarding = \"dsr\"",
         crate::ForwardingMode::Snat => return,
     };

@@ -145,7 +145,7 @@ pub(super) fn host_only(
     enabled.is_some()
 }
 
-/// Validates the `fast_node_ports` key. It `is_possible` with Services and the fast path at tc.
+/// Validates the `fast_node_ports` key. It `is_possible` with Services and the fast path.
 pub(super) fn fast_node_ports(
     raw: Option<&Spanned<Kubernetes>>,
     is_possible: bool,
@@ -155,7 +155,7 @@ pub(super) fn fast_node_ports(
     let enabled = configured.filter(|it| *it.get_ref());
     if let Some(enabled) = enabled.filter(|_| !is_possible) {
         let message = "`fast_node_ports` needs Services and the fast path; set `services = true`, \
-             and set neither `ebpf.fast_path = false` nor `underlay.hook = \"xdp\"`";
+             and remove `ebpf.fast_path = false`";
         problems.report(&enabled.span(), message.to_owned());
     }
     enabled.is_some()

@@ -77,8 +77,6 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
     let slow_path = host::slow_path(&root.kernel_fallback, vni, problems);
     let host = pods::NodeSettings {
         underlay: &underlay,
-        hooks: &hooks,
-        has_fallback: slow_path.enabled,
         kubernetes: kubernetes.as_ref(),
     };
     let pods = pods::pods(&root.pods, &networks, host, workers.max_ports, problems);
@@ -96,7 +94,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
     let balancing = kubernetes::balancing(table, services_at_connect, problems);
     let vnis = networks.iter().map(|checked| checked.network.vni);
     let forwarding = kubernetes::forwarding(table, services, vnis, problems);
-    let has_fast_path = hooks.settled && underlay.hook != Some(crate::Hook::Xdp);
+    let has_fast_path = hooks.settled;
     host::check_big_tcp(root.underlay.as_ref(), has_fast_path, forwarding, problems);
     let fast_node_ports = kubernetes::fast_node_ports(table, services && has_fast_path, problems);
     let policies = kubernetes::policies(table, services, slow_path.enabled, problems);

@@ -16,9 +16,7 @@ use super::values::{
     UniqueValues, check_interface_name, check_name, check_unicast, choice, mac, number,
     report_empty, required, required_list,
 };
-use crate::model::{
-    Config, Endpoint, Hook, HooksConfig, KubernetesConfig, RateConfig, UnderlayConfig,
-};
+use crate::model::{Config, Endpoint, KubernetesConfig, RateConfig, UnderlayConfig};
 use crate::raw::{Number, Pod};
 use crate::source::{ErrorCollector, ValueOrigin};
 
@@ -28,8 +26,6 @@ const ADDRESSES_EXAMPLE: &str = "addresses = [\"10.244.1.2\"]";
 #[derive(Clone, Copy)]
 pub(super) struct NodeSettings<'a> {
     pub(super) underlay: &'a UnderlayConfig,
-    pub(super) hooks: &'a HooksConfig,
-    pub(super) has_fallback: bool,
     pub(super) kubernetes: Option<&'a KubernetesConfig>,
 }
 
@@ -37,8 +33,6 @@ impl<'a> NodeSettings<'a> {
     fn of(config: &'a Config) -> Self {
         Self {
             underlay: &config.underlay,
-            hooks: &config.hooks,
-            has_fallback: config.slow_path.enabled,
             kubernetes: config.kubernetes.as_ref(),
         }
     }
@@ -101,9 +95,6 @@ pub(super) fn check_endpoint(
             &mut seen.owners,
             problems,
         );
-    }
-    if endpoint.attach == Some(Hook::Tc) {
-        check_tc(endpoint, &at, host, problems);
     }
     if let Some(mac) = endpoint.mac {
         check_unicast(mac, &at, problems);
@@ -196,7 +187,7 @@ fn pod<'a>(
     let network = resolve(raw.network.as_ref(), networks, &at, problems);
     let addresses = addresses(raw, &at, network, &mut seen.owners, problems);
     let attach = choice(raw.attach.as_ref(), "attach", &ATTACH, problems);
-    let endpoint = Endpoint {
+    Endpoint {
         name: name.map_or("", |(name, _)| name).to_owned(),
         interface: device.as_ref().map_or("", |(device, _)| device).to_string(),
         network: network.map_or(0, |(index, _)| index),
@@ -223,11 +214,7 @@ fn pod<'a>(
             problems,
         ),
         line: problems.line(&device.map_or(at, |(_, at)| at)),
-    };
-    if let (Some(Hook::Tc), Some(text)) = (attach, &raw.attach) {
-        check_tc(&endpoint, &text.span(), host, problems);
     }
-    endpoint
 }
 
 /// Validates the name of a pod and the name of the pod's interface. Each name is passed with its
@@ -262,26 +249,6 @@ fn check_names<'a>(
     if let Some((name, at)) = own_name.or(device.filter(|_| new_interface)) {
         seen.names
             .insert_or_report(*name, &format_args!("pod {name:?}"), at, problems);
-    }
-}
-
-/// Checks that the eBPF program for a pod's interface can be attached at tc.
-fn check_tc(
-    pod: &Endpoint,
-    at: &Range<usize>,
-    host: NodeSettings<'_>,
-    problems: &mut ErrorCollector<'_>,
-) {
-    if pod.has_limit() && !pod.is_shaped(host.has_fallback) {
-        let message = "without the kernel fallback, a pod with a bandwidth limit needs its own AF_XDP \
-             sockets; remove `attach` or the rate";
-        problems.report(at, message.into());
-    }
-    let xdp = Some(Hook::Xdp);
-    if host.hooks.pods == xdp && host.underlay.hook == xdp {
-        let message = "neither ebpf.pods nor underlay.hook is \"tc\", so the workers have no upcall veths \
-             for tc programs; set ebpf.pods = \"tc\", and attach = \"xsk\" for the other pods";
-        problems.report(at, message.into());
     }
 }
 

@@ -47,7 +47,6 @@ fn invalid_values_are_reported() {
 #[test]
 fn settings_that_cannot_be_encrypted_are_refused() {
     for (line, with, why) in [
-        ("[underlay]", "[underlay]\nhook = 'xdp'", "XDP"),
         ("[underlay]", "[underlay]\nbig_tcp = true", "big_tcp"),
         ("[underlay]", "[underlay]\nrouting = 'auto'", "routing"),
         (

@@ -132,14 +132,13 @@ fn node_and_underlay() {
 fn native_routing() {
     let address = "address = \"192.0.2.1\"";
     check(&[
-        MistakeCase(5, address, "big_tcp = true\nhook = 'xdp'", &["fast path"]),
-        MistakeCase(5, address, "routing = \"native\"", &["vxlan, auto"]),
         MistakeCase(
             5,
             address,
-            "routing = \"auto\"\nhook = \"xdp\"",
-            &["needs the tc program"],
+            "big_tcp = true\n[ebpf]\nfast_path = false",
+            &["fast path"],
         ),
+        MistakeCase(5, address, "routing = \"native\"", &["vxlan, auto"]),
         MistakeCase(
             5,
             address,

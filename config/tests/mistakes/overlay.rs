@@ -166,12 +166,6 @@ fn pods() {
             &["`attach` cannot be \"xdp\"", "tc, xsk"],
         ),
         MistakeCase(
-            33,
-            "addresses = [\"10.244.1.2\"]",
-            "attach = \"tc\"\ningress_rate = 1000000\naddresses = [\"10.244.1.2\"]",
-            &["a pod with a bandwidth limit needs its own AF_XDP sockets"],
-        ),
-        MistakeCase(
             31,
             "veth-blue",
             "veth-web",
@@ -262,20 +256,4 @@ fn routes() {
             &["VTEP 192.0.2.2 has MAC", "in line 38", "correct one"],
         ),
     ]);
-}
-
-/// Checks that a pod can set `attach = "tc"` only if `ebpf.pods` or `underlay.hook` also selects
-/// tc. A tc program passes packets to the userspace workers through dedicated veth pairs (upcall
-/// veths), which exist only if one of those keys selects tc.
-#[test]
-fn tc_attach_requires_upcall_veths() {
-    let hooks = "hook = \"xdp\"\n[ebpf]\npods = \"xsk\"\n[workers]";
-    let text = super::VALID.replacen("[workers]", hooks, 1);
-    let text = text.replacen("mac = \"0a:00:00:00:00:01\"", "attach = \"tc\"", 1);
-    let errors = super::errors(&text).to_string();
-    assert!(
-        errors.contains("neither ebpf.pods nor underlay.hook"),
-        "{errors}"
-    );
-    assert!(errors.contains("test.toml:32:"), "{errors}");
 }

@@ -62,7 +62,7 @@ pub use neighbours::{Neighbour, NeighbourState};
 pub use path_mtu::lifetime as path_mtu_lifetime;
 pub use path_mtu::{PathMtuListener, PathMtuReport};
 pub use routes::{KernelNextHop, RouteLookup, RouteMtu, UdpFlow};
-pub use shaping::TokenBucket;
+pub use shaping::{RedirectTarget, TokenBucket};
 pub use socket::Kernel;
 pub use veth::VethPair;
 pub use vxlan::{LinkState, VxlanDevice, VxlanSettings};

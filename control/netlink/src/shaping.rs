@@ -1,14 +1,15 @@
 //! Shapes an interface's traffic with token bucket filters (tc-tbf(8)).
 //!
 //! A qdisc shapes only outgoing packets. Incoming ones are redirected to an IFB device, whose qdisc
-//! delays them and then returns them to the interface's ingress, behind its tc programs.
+//! delays them and then returns them to the interface's ingress, behind its tc programs. If those
+//! programs have to forward the delayed packets, a veth pair takes the IFB device's place.
 
 use std::collections::BTreeMap;
 
 use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{
-    InfoKind, LinkAttribute, LinkFlags, LinkInfo as Info, LinkMessage,
+    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo as Info, LinkMessage,
 };
 use rtnetlink::packet_route::tc::{
     TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption,
@@ -46,6 +47,15 @@ pub struct TokenBucket {
     pub burst: u32,
     /// The size of the queue.
     pub limit: u32,
+}
+
+/// The target of a redirecting filter, with its ifindex.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RedirectTarget {
+    /// The interface transmits the packets.
+    Egress(u32),
+    /// The interface receives the packets.
+    Ingress(u32),
 }
 
 impl TokenBucket {
@@ -145,7 +155,7 @@ impl Kernel {
         unless_absent(self.request("remove a tbf qdisc", request, NLM_F_ACK).await)
     }
 
-    /// Creates an IFB device that is up, or brings an existing one up.
+    /// Creates an IFB device that is up.
     ///
     /// # Errors
     ///
@@ -166,6 +176,39 @@ impl Kernel {
         self.link_by_name(name).await
     }
 
+    /// Creates a veth pair that is up, passes packets of any size and sends none of its own. Returns
+    /// the end called `name`.
+    ///
+    /// # Errors
+    ///
+    /// If a netlink request fails.
+    pub async fn add_shaper(&self, name: &str, peer: &str) -> Result<LinkInfo, KernelError> {
+        let end = |name: &str| {
+            let mut message = LinkMessage::default();
+            message.attributes = vec![
+                LinkAttribute::IfName(name.into()),
+                LinkAttribute::Mtu(u16::MAX.into()),
+            ];
+            message
+        };
+        let mut message = end(name);
+        message.attributes.push(LinkAttribute::LinkInfo(vec![
+            Info::Kind(InfoKind::Veth),
+            Info::Data(InfoData::Veth(InfoVeth::Peer(end(peer)))),
+        ]));
+        let what = format!("create the veth pair {name} and {peer}");
+        let request = RouteNetlinkMessage::NewLink(message);
+        self.request(&what, request, NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK)
+            .await?;
+        // The end that comes up last has carrier at once, and so can transmit.
+        for end in [peer, name] {
+            // The sysctl is missing if the kernel has no IPv6.
+            let _ = viaduct_mounts::sysctl::write(&format!("ipv6/conf/{end}/disable_ipv6"), "1");
+            self.bring_up(&self.link_by_name(end).await?).await?;
+        }
+        self.link_by_name(name).await
+    }
+
     /// Returns whether an interface has the filter that [`Self::redirect_ingress`] adds.
     ///
     /// # Errors
@@ -178,13 +221,16 @@ impl Kernel {
         Ok(!self.dump("list tc filters", request).await?.is_empty())
     }
 
-    /// Redirects the packets that an interface's eBPF programs pass to the kernel through the IFB
-    /// device with the ifindex `ifb`.
+    /// Redirects the packets that an interface's eBPF programs pass to the kernel.
     ///
     /// # Errors
     ///
     /// If the kernel lacks `cls_u32` or `act_mirred`.
-    pub async fn redirect_ingress(&self, link: &LinkInfo, ifb: u32) -> Result<(), KernelError> {
+    pub async fn redirect_ingress(
+        &self,
+        link: &LinkInfo,
+        to: RedirectTarget,
+    ) -> Result<(), KernelError> {
         let what = format!("add a mirred filter to {}", link.name);
         let flags = NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK;
         match self.request(&what, new_clsact(link.index), flags).await {
@@ -196,7 +242,10 @@ impl Kernel {
         (everything.nkeys, everything.keys) = (1, vec![TcU32Key::default()]);
         let mut redirect = TcMirror::default();
         redirect.generic.action = TcActionType::Stolen;
-        (redirect.eaction, redirect.ifindex) = (TcMirrorActionType::EgressRedir, ifb);
+        (redirect.eaction, redirect.ifindex) = match to {
+            RedirectTarget::Egress(index) => (TcMirrorActionType::EgressRedir, index),
+            RedirectTarget::Ingress(index) => (TcMirrorActionType::IngressRedir, index),
+        };
         let mut action = TcAction::default();
         action.attributes = vec![
             TcActionAttribute::Kind(TcActionMirror::KIND.into()),

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use viaduct_config::Endpoint;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
-use viaduct_ir::{Policer, PolicyTables};
+use viaduct_ir::{Policer, PolicyTables, Shaper};
 use viaduct_netlink::LinkInfo;
 use viaduct_services::ruleset::ServiceRuleset;
 
@@ -76,11 +76,6 @@ pub trait DataPlane: Send {
     ///
     /// Fails if the XDP programs could not be updated.
     fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError>;
-
-    /// Returns the bytes that the workers have sent to a pod, and received from it.
-    fn worker_bytes(&self, _id: PortId) -> [u64; 2] {
-        [0; 2]
-    }
 
     /// Changes [`PodAttachParams::bypasses_workers`] for an attached pod.
     ///
@@ -155,9 +150,8 @@ pub trait DataPlane: Send {
     ) -> Result<(), DataPlaneError>;
 
     /// Returns whether the eBPF fast path supports pods that a network policy selects. Without
-    /// this support, the datapath must not be attached to such pods. `sockets` is as in
-    /// [`PodAttachParams`].
-    fn can_offload_policy_flows(&self, _sockets: bool) -> bool {
+    /// this support, the datapath must not be attached to such pods.
+    fn can_offload_policy_flows(&self) -> bool {
         false
     }
 
@@ -208,6 +202,15 @@ pub trait DataPlane: Send {
         _selected: &BTreeSet<u32>,
     ) -> Result<(), DataPlaneError> {
         Ok(())
+    }
+
+    /// Replaces the shapers, and returns for each whether its pod's tc program is attached.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the update could not be applied in full.
+    fn set_shapers(&mut self, shapers: &[Shaper]) -> Result<Vec<bool>, DataPlaneError> {
+        Ok(vec![true; shapers.len()])
     }
 
     /// Replaces the policers, and returns the number of packets that each has dropped, or `None`
@@ -302,10 +305,7 @@ pub struct PodAttachParams<'a> {
     /// Whether the pod's packets are not steered to the workers, because the kernel enforces its
     /// policies, its bandwidth limit or its source grant.
     pub bypasses_workers: bool,
-    /// Whether the workers bind `AF_XDP` sockets directly to the queues of the pod's interface. If
-    /// not, the interface's eBPF program is attached at tc.
-    pub sockets: bool,
-    /// Whether the pod has such sockets in addition to the tc programs.
+    /// Whether the pod should get `AF_XDP` sockets, in addition to the tc programs.
     pub af_xdp: bool,
     /// Whether the pod is a container whose startup waits for the eBPF program to be attached.
     pub container: bool,

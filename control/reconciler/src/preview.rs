@@ -67,7 +67,7 @@ pub async fn preview(
     preview.mtu_problem = mtu_problem(&preview, options);
     for (index, port) in options.ports.iter().enumerate() {
         let seen = observe::port(kernel, port, 0).await?;
-        if let Err(reason) = reconciler::check_attachable(&seen, options.mtu_limit(port.sockets)) {
+        if let Err(reason) = reconciler::check_attachable(&seen) {
             let remedy = reason.remedy(&port.interface);
             preview
                 .port_problems

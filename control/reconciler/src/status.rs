@@ -90,7 +90,7 @@ pub struct ShapingStatus {
     pub drops: BTreeMap<String, ShapingDrops>,
     /// The error for each pod whose qdiscs cannot be added.
     pub failed: BTreeMap<String, String>,
-    /// Those of these pods for which policers stand in.
+    /// Those of these pods for which policers stand in, in a network without a kernel fallback.
     pub policed: BTreeSet<String>,
     /// The reason why the others cannot be blocked, on a node without the kernel fallback.
     pub block_error: Option<String>,

@@ -40,7 +40,6 @@ pub(crate) fn options() -> AgentOptions {
             addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
             ..viaduct_config::Endpoint::default()
         },
-        sockets: true,
         binding: crate::binding::InterfaceBinding::Name,
     };
     AgentOptions {
@@ -52,7 +51,6 @@ pub(crate) fn options() -> AgentOptions {
                 v4: Some(Ipv4Addr::new(192, 0, 2, 1)),
                 v6: None,
             },
-            sockets: true,
             encryption: None,
         },
         networks: vec![NetworkOptions {
@@ -83,7 +81,6 @@ pub(crate) fn options() -> AgentOptions {
         .into(),
         peers: Vec::new(),
         gossip_port: None,
-        max_mtu: 9000,
         keep_ports: false,
         fallback: None,
     }

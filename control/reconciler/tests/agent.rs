@@ -72,7 +72,6 @@ fn options() -> AgentOptions {
                 addresses: vec!["10.42.1.10".parse().unwrap()],
                 ..Endpoint::default()
             },
-            sockets: true,
             binding: viaduct_reconciler::InterfaceBinding::Name,
         }],
         routes: vec![RouteOptions {

@@ -27,26 +27,6 @@
 {{- end }}
 {{- end }}
 
-{{/* Rejects the settings with which no agent starts if XDP replaces the underlay's tc programs.
-Takes the tables. The rules are those of config/src/validate. */}}
-{{- define "viaduct.checkUnderlayXdp" -}}
-{{- $keys := list }}
-{{- if eq (toString .underlay.hook) "xdp" }}{{ $keys = append $keys "config.underlay.hook=xdp" }}{{ end }}
-{{- if .underlay.xdp }}{{ $keys = append $keys "config.underlay.xdp" }}{{ end }}
-{{- if .underlay.queues }}{{ $keys = append $keys "config.underlay.queues" }}{{ end }}
-{{- range $setting, $isSet := dict
-  "encryption.enabled" .encryption
-  "nativeRouting.enabled" .underlay.routing
-  "config.underlay.hook=tc" (eq (toString .underlay.hook) "tc")
-  "config.underlay.big_tcp" .underlay.big_tcp
-  "config.kubernetes.fast_node_ports" .kubernetes.fast_node_ports
-}}
-  {{- if and $keys $isSet }}
-    {{- fail (printf "%s excludes XDP on the underlay; remove %s, and set afXdp.enabled=true instead" $setting (join " and " $keys)) }}
-  {{- end }}
-{{- end }}
-{{- end }}
-
 {{/* Renders the agent's resources. AF_XDP mode and memif raise each request that has its default
 from values.yaml, unless it has a limit, which the result might exceed. */}}
 {{- define "viaduct.resources" -}}

@@ -117,7 +117,6 @@
   {{- end }}
 {{- end }}
 {{- include "viaduct.afXdp" (dict "Values" $values "tables" $tables) }}
-{{- include "viaduct.checkUnderlayXdp" $tables }}
 {{- if $values.prepareUninstall }}{{ $_ := set $tables.kernel_fallback "on_exit" "remove" }}{{ end }}
 {{- $networks := $values.config.networks | default (list dict) }}
 {{- range $key, $value := first $networks }}{{ $_ := set $network $key $value }}{{ end }}

@@ -29,8 +29,6 @@ struct identity {
 #define NAT_LOADED 4
 
 #define PORT_ID_HINTS 256
-// The most bytes that older kernels sum in one call.
-#define CSUM_BLOCK_LEN 512
 
 struct scratch {
 	__u64 flow_lookups; // in the flow table; tests/datapath/flow_lookups.rs reads this field
@@ -63,7 +61,7 @@ struct scratch {
 	// For xdp_known_flows.h.
 	struct {
 		__u32 src_id, vni; // the ingress port, and its packet's network
-		__u8 stage; // for a flow that goes to the worker; 0 unless in AF_XDP mode
+		__u8 stage; // for a flow that goes to the worker; 0 for memif
 		bool may_be_gso;
 	} xsk;
 	__u16 port_ids[PORT_ID_HINTS]; // by ifindex (fib.h)
@@ -96,12 +94,6 @@ struct scratch {
 		struct ip_addr vtep;
 	} origin;
 	struct packet_info traced; // the packet in the trace record (trace.h)
-	// The sum of the frame up to `offset` (xdp_checksum.h).
-	struct {
-		__u32 sum;
-		__u16 offset, left;
-		__be32 block[CSUM_BLOCK_LEN / 4];
-	} csum;
 	// The remaining fields are for nodeport.h.
 	struct flow_tuple nodeport_key;
 	struct {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The receive side of VXLAN, shared by tc and XDP: parses the outer headers, validates the sender,
-// finds the destination pod and propagates ECN. Each program removes the outer headers itself.
+// The receive side of VXLAN: parses the outer headers, validates the sender, finds the destination
+// pod and propagates ECN.
 #ifndef VIADUCT_DECAP_H
 #define VIADUCT_DECAP_H
 
@@ -101,26 +101,6 @@ static __always_inline __u32 set_ecn(const struct packet_info *pkt, void *ip, __
 	ip4->tos = tos;
 	ipv4_csum_replace(ip4, before, *(__u16 *)ip);
 	return 0;
-}
-
-// XDP writes this over the MAC addresses of a packet that it has decapsulated. The tc program
-// behind it reads the target interface, and writes the real MACs. GRO merges only packets with
-// equal MACs, and so with the same target. No host has the resulting destination MAC, so without
-// the tc program the kernel drops the packet.
-struct xdp_decap_tag {
-	__u8 dest_prefix[2];
-	__u8 ifindex[4]; // of the pod's host-side veth; it stays valid across an agent restart
-	__u8 source_mac[ETH_ALEN];
-};
-
-#define XDP_DECAP_DEST_PREFIX { 0x02, 0x76 }
-#define XDP_DECAP_SOURCE_MAC { 0x02, 0x76, 0x64, 0x78, 0x64, 0x70 }
-
-static __always_inline bool has_xdp_decap_tag(const struct ethhdr *eth)
-{
-	const __u8 source_mac[] __attribute__((aligned(2))) = XDP_DECAP_SOURCE_MAC;
-
-	return mac_equal(eth->h_source, source_mac);
 }
 
 // A parsed VXLAN packet, and its destination. The inner packet is in `scratch->pkt`.

@@ -18,11 +18,9 @@ struct device_entry {
 	__u8 no_kernel_fallback; // 1: the kernel does not forward the pod's network
 	__u8 native_veth; // 1: a veth with native XDP
 	__u16 port_id;
-	__u8 xdp_decap; // underlay only; 1: XDP decapsulates, and a tc program delivers
 	__u8 bypasses_workers; // 1: the kernel enforces the pod's policies or bandwidth limit
 	__u8 generic_xdp; // 1: XDP runs in generic mode
-	__u8 has_fast_path; // 1: AF_XDP mode, so a tc program handles all that XDP passes
-	__u16 first_worker; // the owner of queue 0
+	__u32 first_worker; // the owner of queue 0
 };
 
 static __always_inline __u32 queue_owner(const struct device_entry *dev, __u32 queue)

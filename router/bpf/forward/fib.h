@@ -37,7 +37,8 @@ struct port {
 	__u8 forward_to; // 1: the fast path may forward packets to this interface
 	__u8 by_veth; // 1: the pod runs its own XDP program, so frames must cross the veth pair
 	__u8 policy_enforced; // 1: a network policy selects the pod (policy.h)
-	__u32 uses_workers; // 1: XDP sends the pod's known flows to the workers (xdp_known_flows.h)
+	__u16 uses_workers; // 1: XDP sends the pod's known flows to the workers (xdp_known_flows.h)
+	__u16 has_ingress_limit; // 1: frames must pass the qdisc of the veth's host end (bandwidth.h)
 };
 
 struct local_address_key {

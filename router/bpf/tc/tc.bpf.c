@@ -58,5 +58,5 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 	}
 	// The frame has the pod's MAC, so the upcall veth classified it as PACKET_OTHERHOST.
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return redirect_to_pod(skb, port);
+	return port->has_ingress_limit ? limit_to_pod(skb, port) : redirect_to_pod(skb, port);
 }

@@ -11,7 +11,7 @@
 #include "../base/marks.h"
 #include "../services/nat_offload.h"
 #include "../services/reset_timeout.h"
-#include "policer.h"
+#include "bandwidth.h"
 #include "tc_tunnel.h"
 
 // Counts packets from the host itself and from external clients, which no other program counts.
@@ -120,7 +120,7 @@ int viaduct_tc_sent(struct __sk_buff *skb)
 
 	if (ret != TC_ACT_UNSPEC)
 		return ret;
-	if (exceeds_rate(skb, false))
+	if (police(skb->ifindex, false, skb->len) == EXCEEDS)
 		return TC_ACT_SHOT;
 	if (enters_by_kernel(skb))
 		count_passed(skb);

@@ -9,7 +9,7 @@
 #include "../policy/interlock.h"
 #include "../base/marks.h"
 #include "../services/nat_offload.h"
-#include "policer.h"
+#include "bandwidth.h"
 #include "tc_skb.h"
 #include "../workers/upcall.h"
 
@@ -137,6 +137,10 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 	int ret = TC_ACT_UNSPEC;
 	enum verdict verdict;
 
+	if (enforces_limits)
+		ret = limit_from_pod(skb);
+	if (ret != TC_ACT_UNSPEC)
+		return ret;
 	begin_packet();
 	mode = current_mode();
 	trace_begin_skb(skb, TRACE_FROM_POD);
@@ -160,27 +164,15 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 	return to_tc_action(verdict);
 }
 
-static __always_inline int pass_to_kernel(struct __sk_buff *skb)
+// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.
+SEC("classifier")
+int viaduct_tc_from_isolated(struct __sk_buff *skb)
 {
 	begin_packet();
 	mark_for_kernel(skb);
 	lock_packet(skb);
 	count_passed(skb);
 	return TC_ACT_UNSPEC;
-}
-
-// Ingress of a pod's host-side veth, behind an XDP program that steers. XDP cannot mark packets.
-SEC("classifier")
-int viaduct_tc_passed(struct __sk_buff *skb)
-{
-	return exceeds_rate(skb, true) ? TC_ACT_SHOT : pass_to_kernel(skb);
-}
-
-// Ingress of the host-side veth of an isolated pod that uses only the kernel fallback.
-SEC("classifier")
-int viaduct_tc_from_isolated(struct __sk_buff *skb)
-{
-	return pass_to_kernel(skb);
 }
 
 #endif

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The tc programs on the ingress of the underlay interface.
+// The tc program on the ingress of the underlay interface.
 #ifndef VIADUCT_TC_UNDERLAY_H
 #define VIADUCT_TC_UNDERLAY_H
 
@@ -282,52 +282,6 @@ int viaduct_tc_underlay(struct __sk_buff *skb)
 	if (locks_all_pods)
 		ret = from_gateway_tunnel(skb);
 	return ret == TC_ACT_UNSPEC ? handle_underlay(skb, current_mode()) : ret;
-}
-
-// Delivers a packet that XDP has validated, decapsulated and tagged with its target interface.
-static __always_inline int deliver_from_xdp(struct __sk_buff *skb)
-{
-	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
-	struct port_ref dst;
-	struct ethhdr *eth;
-	__u32 ifindex;
-	void *end;
-
-	if (!pop_priority_tags(skb))
-		return to_tc_action(drop(OUTCOME_VLAN_TAGGED));
-	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
-	eth = (void *)(long)skb->data;
-	end = (void *)(long)skb->data_end;
-	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &pkt))
-		return to_tc_action(drop(OUTCOME_MALFORMED));
-	__builtin_memcpy(&ifindex, ((struct xdp_decap_tag *)eth)->ifindex, sizeof(ifindex));
-	dst = lookup_port_by_ifindex(ifindex);
-	if (!dst.port || !dst.port->ifindex)
-		return to_tc_action(drop(OUTCOME_PORT_GONE));
-	copy_mac(eth->h_dest, dst.port->mac);
-	copy_mac(eth->h_source, dst.port->gateway_mac);
-	measure_segments(&pkt, skb->gso_size);
-	count_packet(UNDERLAY_PORT, COUNTER_RX, &pkt);
-	count_packet(dst.id, COUNTER_TX, &pkt);
-	// If the NIC has verified a checksum, it may have been only the outer one.
-	bpf_csum_level(skb, BPF_CSUM_LEVEL_RESET);
-	bpf_skb_change_type(skb, PACKET_HOST);
-	return redirect_to_pod(skb, dst.port);
-}
-
-// Ingress of the underlay interface, behind the XDP program. Without the agent, XDP passes every
-// packet and this program does all the work.
-SEC("classifier")
-int viaduct_tc_behind(struct __sk_buff *skb)
-{
-	struct ethhdr *eth = (void *)(long)skb->data;
-	enum fast_path_mode mode;
-
-	if ((void *)(eth + 1) <= (void *)(long)skb->data_end && has_xdp_decap_tag(eth))
-		return deliver_from_xdp(skb);
-	begin_packet();
-	mode = current_mode();
-	return mode == MODE_STANDALONE ? handle_underlay(skb, mode) : nat_from_external(skb, mode);
 }
 
 #endif

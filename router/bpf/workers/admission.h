@@ -9,7 +9,7 @@
 // packet to a pod. A flow that needs both stays on the fast path.
 //
 // The kernel has to see a packet that revalidates its flow, a NATed FIN or RST, and the fragments
-// that conntrack reassembles. In AF_XDP mode, such a packet waits in the worker's queue like the
+// that conntrack reassembles. From XDP, such a packet waits in the worker's queue like the
 // rest of its flow. The worker then *reinjects* it: the packet arrives on its interface again, and
 // XDP passes it to the tc programs. A datagram needs all its fragments, so only the first one waits.
 #ifndef VIADUCT_ADMISSION_H
@@ -193,8 +193,7 @@ static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
 		admission = admit_destination(scratch, admission, !is_gso,
 					      !is_gso && own->stage >= STAGE_FOLLOWING);
 	if (admission == ADMIT_REINJECT || (is_gso && scratch->pkt.is_fragment))
-		return is_gso && admission && scratch->xsk.stage &&
-				       scratch->pkt.protocol == IPPROTO_UDP &&
+		return is_gso && admission && scratch->pkt.protocol == IPPROTO_UDP &&
 				       kernel_reassembles(entry, scratch) ?
 			       ADMIT_REINJECT :
 			       ADMIT_NONE;

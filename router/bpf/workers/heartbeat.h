@@ -16,17 +16,16 @@ volatile const __u64 heartbeat_timeout_ns = 500000000;
 
 #define MAX_WORKERS 64
 
-// A worker's shared state. The rounds change in every iteration of the worker's loop, so they
-// have their own cache line. Most packets need only the timestamp, which changes once a millisecond.
+// A worker's shared state. The round changes in every iteration of the worker's loop, so it
+// has its own cache line. Most packets need only the timestamp, which changes once a millisecond.
 struct worker_heartbeat {
 	__u64 timestamp_ns; // CLOCK_MONOTONIC
-	__u64 running_ns; // like the timestamp, but never withheld; only other workers read it
 	__u32 futex; // a robust futex that the worker's thread holds
-	__u32 timestamp_pad[11];
+	__u32 timestamp_pad[13];
 	__u32 upcall_round; // the current round on the worker's upcall veth (upcall.h)
-	__u32 underlay_round; // the current round on its AF_XDP sockets at the underlay's queues
 	// The segments that have followed their flow to this worker (flow_handover.h).
 	__u32 followers_sent;
+	__u32 unused;
 	__u32 followers_queued; // this field and the next are the only ones that the programs write
 	__u64 follower_queued_ns;
 	__u64 round_pad[5];

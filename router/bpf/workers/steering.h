@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// The steering filter, shared by the tc and XDP programs. It decides whether a packet that the fast
-// path did not forward goes to a worker, goes to the kernel or is dropped.
+// The steering filter of the tc programs. It decides whether a packet that the fast path did not
+// forward goes to a worker, goes to the kernel or is dropped.
 // docs/internals/datapath.md lists the counters under "Packet handling", and router/src/bpf/keys.rs
 // mirrors the map keys.
 #ifndef VIADUCT_STEERING_H
@@ -39,12 +39,12 @@ DEFINE_MAP_NO_PREALLOC(vnis, BPF_MAP_TYPE_HASH, MAX_NETWORKS, __u32, struct netw
 // Maps an inner source prefix, per VNI, to the underlay address of the node that owns it.
 DEFINE_MAP_NO_PREALLOC(origins, BPF_MAP_TYPE_LPM_TRIE, 1048576, struct prefix_key, struct ip_addr);
 
-// A packet in either kind of program.
+// The fields of an skb that steering reads.
 struct packet_view {
-	void *ctx; // a `struct __sk_buff` or a `struct xdp_md`
+	struct __sk_buff *ctx;
 	void *data, *end;
 	__u32 ifindex;
-	__u32 gso_size, len; // 0 in XDP
+	__u32 gso_size, len;
 };
 
 // Redirects a packet to a worker. Returns VERDICT_UPCALL, VERDICT_DROP if the queue has no room, or
@@ -172,14 +172,13 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 	       (!fail_closed || worker_is_alive(0));
 }
 
-// Returns whether a tc program has a follower, which goes to a worker even under a policy.
-static __always_inline bool is_follower(const struct packet_view *view, const struct scratch *scratch)
+// Returns whether the packet is a follower, which goes to a worker even under a policy.
+static __always_inline bool is_follower(const struct scratch *scratch)
 {
-	return view->len && scratch->flow.action == FLOW_FOLLOWS;
+	return scratch->flow.action == FLOW_FOLLOWS;
 }
 
 // Steers a packet from the underlay. VXLAN to a local VTEP, for a local pod, goes to a worker.
-// `dev` is NULL if the interface is not attached.
 static __always_inline enum verdict steer_from_underlay(const struct packet_view *view,
 							const struct device_entry *dev,
 							upcall_fn upcall)
@@ -212,7 +211,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	pod.vni = vxlan_vni((void *)vxlan);
 	has_kernel_fallback = bpf_map_lookup_elem(&networks, &pod.vni);
 	// An unknown VNI may belong to other software that uses the same UDP port.
-	if (!has_kernel_fallback || !dev)
+	if (!has_kernel_fallback)
 		return pass();
 	if (is_for_other_host(eth, dev)) {
 		count_outcome(OUTCOME_FOREIGN_MAC);
@@ -243,7 +242,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	__builtin_memcpy(inner_src.network, &vni, 4);
 	// Without masquerading, a node's replies to a pod use the tunnel. The requests go through the
 	// kernel, whose conntrack would take a TCP connection without replies for invalid.
-	is_local = (bpf_map_lookup_elem(&pods, &pod) || is_follower(view, scratch)) &&
+	is_local = (bpf_map_lookup_elem(&pods, &pod) || is_follower(scratch)) &&
 		   !(is_tcp && *has_kernel_fallback && !bpf_map_lookup_elem(&cluster, &inner_src));
 	scratch->flow.to_cluster = TRACK_BETWEEN_PODS;
 	if (track_steered(view, scratch, inner + 1, inner->h_proto, node_number(&scratch->origin.vtep),
@@ -305,7 +304,7 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		__builtin_memcpy(dst.network, &vni, 4);
 		in_cluster = bpf_map_lookup_elem(&cluster, &dst);
 		to_worker = (in_cluster && *in_cluster && !dev->bypasses_workers) ||
-			    is_follower(view, scratch);
+			    is_follower(scratch);
 		if (!in_cluster)
 			scratch->flow.to_cluster = 0;
 		if (track_steered(view, scratch, ip4, ethertype, view->ifindex, 0, dev->vni,

@@ -53,7 +53,7 @@ static __always_inline bool accept_reinjected(struct ethhdr *eth, const struct d
 {
 	const struct upcall_mac *mac = (void *)eth->h_source;
 
-	if (mac->flags != UPCALL_REINJECTED || !is_upcall_mac(mac) || !dev->has_fast_path)
+	if (mac->flags != UPCALL_REINJECTED || !is_upcall_mac(mac))
 		return false;
 	if (dev->port_id != UNDERLAY_PORT)
 		copy_mac(eth->h_source, dev->mac);

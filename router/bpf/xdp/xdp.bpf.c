@@ -1,19 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
 // The XDP programs. They send the packets of known flows to the workers' AF_XDP sockets
-// (xdp_known_flows.h). In AF_XDP mode, they pass all other packets to the tc programs.
-//
-// On an interface without those, they apply the steering filter (steering.h) themselves. On such an
-// underlay, XDP also decapsulates fast-path packets. It passes them through GRO to a tc program,
-// which delivers them.
+// (xdp_known_flows.h), and pass all other packets to the tc programs.
 #include <linux/pkt_cls.h>
 
-#include "../forward/decap.h"
 #include "../monitor/flows.h"
-#include "../forward/standalone.h"
-#include "../workers/steering.h"
 #include "../workers/upcall.h"
-#include "xdp_checksum.h"
 #include "xdp_known_flows.h"
 
 // Makes the AF_XDP socket of the packet's queue the target of XDP_REDIRECT. Returns false if no
@@ -27,42 +19,10 @@ static __always_inline bool select_xsk(struct xdp_md *ctx, const struct device_e
 	       bpf_redirect_map(&xsks, dev->xsk_base + queue, XDP_PASS) == XDP_REDIRECT;
 }
 
-static __always_inline enum verdict redirected(void)
+static __always_inline int redirected(void)
 {
 	count_outcome(OUTCOME_REDIRECTED);
-	return VERDICT_UPCALL;
-}
-
-// Keeps the reads out of the steering filter's stack frame.
-__noinline int is_gso(struct xdp_md *ctx, __u32 is_generic_xdp)
-{
-	return is_generic_xdp && xdp_is_gso(ctx);
-}
-
-// The `upcall_fn` of the XDP programs.
-static __always_inline enum verdict upcall_via_xsk(const struct packet_view *view,
-						   const struct device_entry *dev)
-{
-	if (is_gso(view->ctx, dev->generic_xdp) || !select_xsk(view->ctx, dev))
-		return VERDICT_PASS;
-	return redirected();
-}
-
-static __always_inline int to_xdp_action(enum verdict verdict)
-{
-	if (verdict == VERDICT_UPCALL)
-		return XDP_REDIRECT;
-	return verdict == VERDICT_DROP ? XDP_DROP : XDP_PASS;
-}
-
-static __always_inline struct packet_view xdp_view(struct xdp_md *ctx)
-{
-	return (struct packet_view){
-		.ctx = ctx,
-		.data = (void *)(long)ctx->data,
-		.end = (void *)(long)ctx->data_end,
-		.ifindex = ctx->ingress_ifindex,
-	};
+	return XDP_REDIRECT;
 }
 
 // Copies the start of the frame to the trace record. Returns false if that fails.
@@ -114,16 +74,6 @@ static __always_inline void trace_begin_xdp(struct xdp_md *ctx, enum trace_point
 		trace_load_xdp(ctx, point);
 }
 
-// Reports the packet with its verdict, and returns the XDP action.
-static __always_inline int xdp_finish(struct xdp_md *ctx, enum trace_point point,
-				      enum verdict verdict)
-{
-	if (needs_trace(verdict))
-		trace_load_xdp(ctx, point);
-	trace_report_verdict(verdict);
-	return to_xdp_action(verdict);
-}
-
 // Picks a worker by the packet's flow. A veth gives generic XDP all packets on its first queue.
 __noinline int worker_of_flow(__u32 ifindex)
 {
@@ -163,11 +113,11 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 	struct scratch *scratch = get_scratch();
 	enum admission admission;
 
-	if (dev->queues > 1 && dev->generic_xdp && dev->has_fast_path)
+	if (dev->queues > 1 && dev->generic_xdp)
 		worker = worker_of_flow(ctx->ingress_ifindex);
 	if (!scratch || (worker == owner ? !select_xsk(ctx, dev) : !lookup_upcall(worker)))
 		return XDP_PASS;
-	scratch->xsk.stage = dev->has_fast_path * (STAGE_ON_WORKER + worker);
+	scratch->xsk.stage = STAGE_ON_WORKER + worker;
 	scratch->xsk.may_be_gso = dev->generic_xdp;
 	admission = admit_packet(ctx, false);
 	if (admission == ADMIT_NEEDS_RULES) {
@@ -183,190 +133,52 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 	}
 	if (worker != owner && !select_upcall_veth(ctx, worker))
 		return XDP_DROP;
-	if (admission != ADMIT_PLAIN && !push_admission_header(ctx, admission))
-		return to_xdp_action(drop(OUTCOME_MALFORMED));
-	return admission == ADMIT_REINJECT ? XDP_REDIRECT : to_xdp_action(redirected());
-}
-
-// The last time that a flow bucket had a packet redirected to a socket on the underlay's queues.
-struct xsk_redirect {
-	__u32 round; // the worker's `underlay_round`
-	__u32 time_us; // CLOCK_MONOTONIC, modulo 2^32; 0 means never
-};
-
-DEFINE_ARRAY(handed, FLOW_BUCKETS, struct xsk_redirect);
-
-// A redirected packet becomes visible to the worker when the driver's NAPI poll ends, which takes
-// less than this.
-#define XSK_FLUSH_DELAY_US 200
-
-static __always_inline __u32 now_us(void)
-{
-	return bpf_ktime_get_ns() / 1000;
-}
-
-static __always_inline const struct worker_heartbeat *
-lookup_queue_heartbeat(struct xdp_md *ctx, const struct device_entry *dev)
-{
-	return lookup_heartbeat(queue_owner(dev, ctx->rx_queue_index));
-}
-
-// Like `flow_pending_on_upcall`, for the workers' sockets on the underlay's queues.
-static __always_inline bool flow_pending_on_xsk(struct xdp_md *ctx, const struct device_entry *dev,
-						__u32 bucket)
-{
-	const struct fast_path_generation *gen = current_generation();
-	const struct worker_heartbeat *beat;
-	struct xsk_redirect *last;
-
-	// The comparison is signed, because the coarse clock may be behind `changed_ns`.
-	if (!gen || (__s64)(packet_time_ns() - gen->changed_ns) > ORDERING_WINDOW_NS)
-		return false;
-	last = bpf_map_lookup_elem(&handed, &bucket);
-	beat = lookup_queue_heartbeat(ctx, dev);
-	return last && beat && last->time_us &&
-	       (beat->underlay_round - last->round < 2 ||
-		now_us() - last->time_us < XSK_FLUSH_DELAY_US);
-}
-
-static __always_inline void record_xsk_redirect(struct xdp_md *ctx, const struct device_entry *dev,
-						__u32 bucket)
-{
-	struct xsk_redirect *last = bpf_map_lookup_elem(&handed, &bucket);
-	const struct worker_heartbeat *beat = lookup_queue_heartbeat(ctx, dev);
-
-	if (last && beat) {
-		last->round = beat->underlay_round;
-		last->time_us = now_us() | 1;
+	if (admission != ADMIT_PLAIN && !push_admission_header(ctx, admission)) {
+		count_outcome(OUTCOME_MALFORMED);
+		return XDP_DROP;
 	}
-}
-
-// Removes the outer headers, and tags the packet for the tc program. Returns false if the packet is
-// unchanged.
-static __always_inline bool xdp_decapsulate(struct xdp_md *ctx, const struct decap_info *decap,
-					    const struct packet_info *pkt)
-{
-	struct xdp_decap_tag tag = {
-		.dest_prefix = XDP_DECAP_DEST_PREFIX,
-		.source_mac = XDP_DECAP_SOURCE_MAC,
-	};
-	const struct port *port = decap->dst.port;
-	struct ethhdr *eth;
-	void *end;
-
-	// Verifying an outer UDP checksum is left to the workers.
-	if (decap->outer.has_udp_csum || !port || !port->forward_to ||
-	    pkt->length > port->mtu || !checksum_is_sound(ctx, decap->outer_len + ETH_HLEN) ||
-	    bpf_xdp_adjust_head(ctx, decap->outer_len))
-		return false;
-	eth = (void *)(long)ctx->data;
-	end = (void *)(long)ctx->data_end;
-	// This check is only for the verifier: the header has already been parsed.
-	if (!ip_header_in_bounds(eth + 1, end))
-		return true;
-	__builtin_memcpy(tag.ifindex, &port->ifindex, sizeof(tag.ifindex));
-	__builtin_memcpy(eth, &tag, sizeof(tag));
-	eth->h_proto = ethertype_of(pkt);
-	set_ecn(pkt, eth + 1, decap->ecn);
-	decrement_ttl(pkt, eth + 1);
-	return true;
-}
-
-// Decapsulates a packet from the underlay on the fast path, or steers it.
-static __always_inline int xdp_handle_underlay(struct xdp_md *ctx, const struct packet_view *view,
-					       const struct device_entry *dev)
-{
-	struct scratch *scratch = get_scratch();
-	struct packet_view reloaded;
-	struct decap_info decap = {};
-	enum verdict verdict;
-
-	if (!scratch)
-		return XDP_PASS;
-	if (!is_for_other_host(view->data, dev) &&
-	    parse_tunnel_packet(view->data, view->end, xdp_frame_len(ctx), 0, &decap, scratch) &&
-	    !flow_pending_on_xsk(ctx, dev, flow_hash(&scratch->pkt) % FLOW_BUCKETS) &&
-	    xdp_decapsulate(ctx, &decap, &scratch->pkt)) {
-		trace_report(HANDLER_FAST_PATH);
-		return XDP_PASS;
-	}
-	reloaded = xdp_view(ctx);
-	verdict = steer_from_underlay(&reloaded, dev, upcall_via_xsk);
-	if (verdict == VERDICT_UPCALL)
-		record_xsk_redirect(ctx, dev, flow_hash(&scratch->pkt) % FLOW_BUCKETS);
-	return xdp_finish(ctx, TRACE_UNDERLAY, verdict);
-}
-
-// Handles the other packets on an underlay without the tc programs. Inlined, its stack frame would
-// add to those of `admit_packet`, and exceed the limit of Linux 6.1.
-__noinline int xdp_steer_from_underlay(struct xdp_md *ctx)
-{
-	struct packet_view view = xdp_view(ctx);
-	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
-	enum fast_path_mode mode;
-
-	// This check is only for the verifier: the caller has made it.
-	if (view.data + ETH_HLEN > view.end)
-		return XDP_PASS;
-	mode = dev && dev->xdp_decap ? current_mode() : MODE_OFF;
-	// Without the agent, the tc program forwards, using the kernel's neighbours and devices.
-	if (mode == MODE_STANDALONE)
-		return XDP_PASS;
-	trace_begin_xdp(ctx, TRACE_UNDERLAY);
-	if (mode == MODE_MANAGED)
-		return xdp_handle_underlay(ctx, &view, dev);
-	return xdp_finish(ctx, TRACE_UNDERLAY, steer_from_underlay(&view, dev, upcall_via_xsk));
+	return admission == ADMIT_REINJECT ? XDP_REDIRECT : redirected();
 }
 
 // Runs on the underlay interface.
 SEC("xdp.frags")
 int viaduct_underlay(struct xdp_md *ctx)
 {
-	struct packet_view view = xdp_view(ctx);
-	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
-	int action = XDP_PASS;
+	struct ethhdr *eth = (void *)(long)ctx->data;
+	void *end = (void *)(long)ctx->data_end;
+	__u32 ifindex = ctx->ingress_ifindex;
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
 
-	if (view.data + ETH_HLEN > view.end)
-		return to_xdp_action(pass());
-	// The tc program trusts the tag, so only this program may write it.
-	if (has_xdp_decap_tag(view.data))
-		return to_xdp_action(drop(OUTCOME_SPOOFED));
+	if (!dev || (void *)(eth + 1) > end)
+		return XDP_PASS;
 	// A VLAN on this interface is another network.
-	if (dev && has_offloaded_vlan_tag(ctx, dev))
-		return to_xdp_action(pass());
-	if (dev && accept_reinjected(view.data, dev))
+	if (has_offloaded_vlan_tag(ctx, dev)) {
+		count_outcome(OUTCOME_PASSED);
+		return XDP_PASS;
+	}
+	if (accept_reinjected(eth, dev))
 		return XDP_PASS;
 	begin_packet();
-	if (dev && !dev->xdp_decap && !is_for_other_host(view.data, dev) && load_from_underlay(ctx))
-		action = redirect_known_flow(ctx, dev, TRACE_UNDERLAY);
-	if (action != XDP_PASS || (dev && dev->has_fast_path))
-		return action;
-	return xdp_steer_from_underlay(ctx);
+	if (is_for_other_host(eth, dev) || !load_from_underlay(ctx))
+		return XDP_PASS;
+	return redirect_known_flow(ctx, dev, TRACE_UNDERLAY);
 }
 
 // Runs on a pod's host-side veth.
 SEC("xdp.frags")
 int viaduct_pod(struct xdp_md *ctx)
 {
-	struct packet_view view = xdp_view(ctx);
-	struct device_entry *dev = bpf_map_lookup_elem(&devices, &view.ifindex);
-	int action = XDP_PASS;
-	bool is_tagged;
+	struct ethhdr *eth = (void *)(long)ctx->data;
+	void *end = (void *)(long)ctx->data_end;
+	__u32 ifindex = ctx->ingress_ifindex;
+	struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
 
-	if (!dev)
-		return to_xdp_action(pass());
-	if (view.data + ETH_HLEN <= view.end && accept_reinjected(view.data, dev))
+	if (!dev || (void *)(eth + 1) > end || accept_reinjected(eth, dev))
 		return XDP_PASS;
 	begin_packet();
-	is_tagged = has_offloaded_vlan_tag(ctx, dev);
-	if (!is_tagged && load_from_pod(ctx, dev->port_id))
-		action = redirect_known_flow(ctx, dev, TRACE_FROM_POD);
-	if (action != XDP_PASS || dev->has_fast_path)
-		return action;
-	trace_begin_xdp(ctx, TRACE_FROM_POD);
-	if (is_tagged)
-		return xdp_finish(ctx, TRACE_FROM_POD, drop(OUTCOME_VLAN_TAGGED));
-	return xdp_finish(ctx, TRACE_FROM_POD, steer_from_pod(&view, dev, upcall_via_xsk));
+	if (has_offloaded_vlan_tag(ctx, dev) || !load_from_pod(ctx, dev->port_id))
+		return XDP_PASS;
+	return redirect_known_flow(ctx, dev, TRACE_FROM_POD);
 }
 
 // Runs on the worker's end of an upcall veth. Redirects every packet to the worker's socket, or

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
 // Admits the packets of known flows to the workers. XDP runs on the sender's or the NIC's CPU, so
-// its time limits the packet rate. Other packets go to the tc programs or the steering filter.
+// its time limits the packet rate. Other packets go to the tc programs.
 #ifndef VIADUCT_XDP_KNOWN_FLOWS_H
 #define VIADUCT_XDP_KNOWN_FLOWS_H
 

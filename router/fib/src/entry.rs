@@ -45,49 +45,13 @@ pub struct Port {
     pub policy_enforced: bool,
 }
 
-/// A pod's bandwidth limits. `None` means unlimited.
+/// The directions in which a pod has a bandwidth limit. Qdiscs enforce the limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BandwidthLimits {
-    /// The egress limit, on traffic from the pod.
-    pub from_pod: Option<RateLimit>,
-    /// The ingress limit, on traffic to the pod.
-    pub to_pod: Option<RateLimit>,
-}
-
-/// A rate limit with a burst size. Traffic is measured as the size of Ethernet frames without FCS
-/// and preamble, as in tc(8).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RateLimit {
-    bits_per_second: u64,
-    burst: u64,
-}
-
-impl RateLimit {
-    /// Creates a rate limit. A rate of 0 is raised to 1 bit per second.
-    #[must_use]
-    pub fn new(bits_per_second: u64, burst_bits: u64) -> Self {
-        let mut rate = Self {
-            bits_per_second: bits_per_second.max(1),
-            burst: 0,
-        };
-        rate.burst = rate.transmit_nanos(burst_bits);
-        rate
-    }
-
-    /// Returns the time to transmit `bits` at this rate, in nanoseconds.
-    #[inline]
-    pub fn transmit_nanos(&self, bits: u64) -> u64 {
-        const SECOND: u64 = 1_000_000_000;
-        bits.saturating_mul(SECOND)
-            .checked_div(self.bits_per_second)
-            .unwrap_or(u64::MAX)
-    }
-
-    /// Returns the time to transmit one burst at this rate, in nanoseconds.
-    #[inline]
-    pub const fn burst_nanos(&self) -> u64 {
-        self.burst
-    }
+    /// Whether the traffic from the pod is limited.
+    pub from_pod: bool,
+    /// Whether the traffic to the pod is limited.
+    pub to_pod: bool,
 }
 
 /// The next hop to another node's VTEP.

@@ -18,7 +18,7 @@ mod publisher;
 mod reader;
 mod update;
 
-pub use entry::{BandwidthLimits, Network, NextHop, NextHopState, Port, RateLimit, select_path};
+pub use entry::{BandwidthLimits, Network, NextHop, NextHopState, Port, select_path};
 pub use fib::{Fib, FibCounts};
 pub use ids::{
     ALLOWED_PRIORITY, BACKEND_HASH_SEED, CONNTRACK_MARK, DECRYPTED_MARK, DECRYPTED_PRIORITY,

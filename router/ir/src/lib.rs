@@ -6,22 +6,22 @@
 
 #![forbid(unsafe_code)]
 
+mod bandwidth;
 mod diff;
 mod dns_proxy;
 mod dns_routing;
 mod domains;
 mod node_ips;
-mod policer;
 mod policies;
 mod policy_tables;
 mod rule_drop;
 mod services;
 
+pub use bandwidth::{Policer, Shaper};
 pub use diff::changes;
 pub use dns_proxy::{DnsClient, DnsFrontend, DnsProxyPlan, ReachableDnsServer};
 pub use domains::{DnsAccess, DomainSet, NameScope, ResolvedName, domain_name};
 pub use node_ips::{NodeIps, gateway_address};
-pub use policer::Policer;
 pub use policies::{
     DirectionRules, DnsRule, ExcludedPeers, HostPolicies, Isolation, PodSets, Policies,
     PolicyAction, PolicyPeers, PolicyPortRange, RuleMatch,

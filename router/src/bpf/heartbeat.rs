@@ -14,14 +14,10 @@ use crate::tick::Tick;
 /// The size of one worker's slot in the heartbeat map, which is two cache lines
 /// (`struct worker_heartbeat` in `router/bpf/workers/heartbeat.h`).
 const SLOT_BYTES: usize = 128;
-/// The byte offsets of two counters within a worker's slot in the heartbeat map. Each counter
-/// numbers the accounting rounds, which are the periods over which the quotas on queued packets
-/// apply. The first counter is for the veth that passes packets to the worker (the upcall veth),
-/// and the second is for the queues of the underlay interface.
+/// The byte offsets of fields within a slot.
+const FUTEX_OFFSET: usize = 8;
 const UPCALL_ROUND_OFFSET: usize = 64;
-const UNDERLAY_ROUND_OFFSET: usize = 68;
-const FOLLOWERS_SENT_OFFSET: usize = 72;
-const FUTEX_OFFSET: usize = 16;
+const FOLLOWERS_SENT_OFFSET: usize = 68;
 /// The shortest interval between two writes of a heartbeat, in nanoseconds. After each write, the
 /// next packet on every other CPU misses the cache.
 const WRITE_INTERVAL_NS: u64 = 1_000_000;
@@ -60,26 +56,16 @@ impl WorkerHeartbeat {
         }
     }
 
-    /// Returns the heartbeat for the eBPF programs, and the one for other workers.
-    fn timestamps(&self) -> &[AtomicU64; 2] {
-        // SAFETY: the offset is that of two aligned u64 inside the mapping.
-        unsafe {
-            self.map
-                .map
-                .byte_add(self.offset)
-                .cast::<[AtomicU64; 2]>()
-                .as_ref()
-        }
+    fn timestamp(&self) -> &AtomicU64 {
+        // SAFETY: the offset is that of an aligned u64 inside the mapping.
+        unsafe { self.map.map.byte_add(self.offset).cast().as_ref() }
     }
 
-    /// Records that the worker runs. The eBPF programs get the heartbeat only if it `can_send`.
+    /// Records that the worker runs.
     #[inline]
-    pub(crate) fn record(&self, tick: Tick, can_send: bool) {
-        let values = [if can_send { tick.0 } else { 0 }, tick.0];
-        for (timestamp, value) in self.timestamps().iter().zip(values) {
-            if value.abs_diff(timestamp.load(Ordering::Relaxed)) >= WRITE_INTERVAL_NS {
-                timestamp.store(value, Ordering::Relaxed);
-            }
+    pub(crate) fn record(&self, tick: Tick) {
+        if tick.0.abs_diff(self.last().0) >= WRITE_INTERVAL_NS {
+            self.timestamp().store(tick.0, Ordering::Relaxed);
         }
     }
 
@@ -89,13 +75,6 @@ impl WorkerHeartbeat {
     #[inline]
     pub(crate) fn begin_upcall_round(&self) {
         self.add(UPCALL_ROUND_OFFSET, 1);
-    }
-
-    /// Resets the quotas on packets queued for the worker's AF_XDP sockets on the underlay
-    /// interface. The quotas apply per accounting round, and this call starts a new round.
-    #[inline]
-    pub(crate) fn begin_underlay_round(&self) {
-        self.add(UNDERLAY_ROUND_OFFSET, 1);
     }
 
     /// Makes the kernel void the heartbeat as soon as this thread dies. A killed process closes its
@@ -138,13 +117,7 @@ impl WorkerHeartbeat {
     /// Returns the time of the worker's last heartbeat.
     #[inline]
     pub(crate) fn last(&self) -> Tick {
-        Tick(self.timestamps()[0].load(Ordering::Relaxed))
-    }
-
-    /// Returns when the worker last ran, even if it has withheld its heartbeat.
-    #[inline]
-    pub(crate) fn last_run(&self) -> Tick {
-        Tick(self.timestamps()[1].load(Ordering::Relaxed))
+        Tick(self.timestamp().load(Ordering::Relaxed))
     }
 }
 
@@ -173,12 +146,11 @@ pub(super) fn map_heartbeat(data: &MapData) -> Result<HeartbeatMap, RouterError>
 fn a_slot_matches_the_btf() {
     let fields = [
         ("timestamp_ns", 0),
-        ("running_ns", 8),
         ("futex", FUTEX_OFFSET),
-        ("timestamp_pad", 20),
+        ("timestamp_pad", 12),
         ("upcall_round", UPCALL_ROUND_OFFSET),
-        ("underlay_round", UNDERLAY_ROUND_OFFSET),
         ("followers_sent", FOLLOWERS_SENT_OFFSET),
+        ("unused", 72),
         ("followers_queued", 76),
         ("follower_queued_ns", 80),
         ("round_pad", 88),

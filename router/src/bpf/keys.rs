@@ -28,19 +28,15 @@ pub(crate) struct DeviceEntry {
     pub(crate) native_veth: u8,
     /// The interface's `PortId`.
     pub(crate) port: u16,
-    /// 1 if XDP decapsulates fast-path packets and a tc program then delivers them.
-    pub(crate) pulls: u8,
     /// 1 if the pod's packets are not steered to the workers.
     pub(crate) bypasses_workers: u8,
     pub(crate) generic_xdp: u8,
-    /// 1 if a tc program handles all packets that XDP passes.
-    pub(crate) has_fast_path: u8,
     /// The owner of queue 0.
-    pub(crate) first_worker: u16,
+    pub(crate) first_worker: u32,
 }
 bpf_struct! { DeviceEntry = device_entry {
     base: xsk_base, queues, workers, vni, mac, no_slow_path: no_kernel_fallback, native_veth,
-    port: port_id, pulls: xdp_decap, bypasses_workers, generic_xdp, has_fast_path, first_worker
+    port: port_id, bypasses_workers, generic_xdp, first_worker
 } }
 
 /// A map entry that describes a worker's upcall veth, which passes packets between the tc programs

@@ -44,7 +44,7 @@ pub(crate) struct BpfFeatures {
     /// Lets the kernel forward no pod's packets without Viaduct's nftables table.
     pub(crate) locks_all_pods: bool,
     /// Lets the programs enforce bandwidth limits.
-    pub(crate) policers: bool,
+    pub(crate) limits: bool,
     /// Keeps the maps that the programs for memif share.
     pub(crate) memif: bool,
     /// The size of the flow table, unless it is [`MIN_DEFAULT_FLOWS`].
@@ -119,7 +119,7 @@ impl BpfLoadOptions {
                 &u32::from(self.features.locks_all_pods),
                 true,
             )
-            .override_global("has_policers", &u32::from(self.features.policers), true)
+            .override_global("enforces_limits", &u32::from(self.features.limits), true)
             .override_global("backend_hash_seed", &BACKEND_HASH_SEED, true)
             .override_global("first_snat_port", &u32::from(ports.start), true)
             .override_global("snat_port_count", &u32::from(ports.end - ports.start), true)

@@ -16,11 +16,11 @@ use libbpf_rs::libbpf_sys::{
     bpf_map_update_elem,
 };
 
+use super::bandwidth::{PolicerKey, PolicerRate, PolicerState, ShaperEntry};
 use super::format_error_chain;
 use super::gauges::MapGauge;
 use super::keys::{DeviceEntry, PodKey, PrefixKey, SourceKey, UpcallEntry, VtepKey};
 use super::mirror::{MapMirror, MapOps};
-use super::policer::{PolicerKey, PolicerRate, PolicerState};
 use crate::error::RouterError;
 use crate::sys::check;
 
@@ -404,6 +404,7 @@ pub(super) struct SteeringMaps {
     pub(super) gateway_tags: MirroredHash<[u8; 8], [[u8; 16]; 2]>,
     /// The ifindexes of the interfaces of pods that a network policy isolates.
     pub(super) interlocked: MirroredHash<u32, u32>,
+    pub(super) shapers: MirroredHash<u32, ShaperEntry>,
     pub(super) policers: MirroredHash<PolicerKey, PolicerRate>,
     pub(super) policer_states: BpfMap<PolicerKey, PolicerState>,
 }
@@ -426,13 +427,14 @@ impl SteeringMaps {
             overlays: MirroredHash::from_ebpf(ebpf, "overlays")?,
             gateway_tags: MirroredHash::from_ebpf(ebpf, "gateway_tags")?,
             interlocked: MirroredHash::from_ebpf(ebpf, "interlocked")?,
+            shapers: MirroredHash::from_ebpf(ebpf, "shapers")?,
             policers: MirroredHash::from_ebpf(ebpf, "policers")?,
             policer_states: BpfMap::from_ebpf(ebpf, "policer_states")?
                 .with_counted_gauge("policer_states"),
         })
     }
 
-    fn all(&self) -> [&dyn RepairMap; 16] {
+    fn all(&self) -> [&dyn RepairMap; 17] {
         [
             &self.sockets,
             &self.devices,
@@ -449,6 +451,7 @@ impl SteeringMaps {
             &self.overlays,
             &self.gateway_tags,
             &self.interlocked,
+            &self.shapers,
             &self.policers,
         ]
     }
@@ -456,7 +459,7 @@ impl SteeringMaps {
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps.
     /// Returns the number of entries reverted.
     pub(super) fn repair(&mut self) -> usize {
-        let all: [&mut dyn RepairMap; 16] = [
+        let all: [&mut dyn RepairMap; 17] = [
             &mut self.sockets,
             &mut self.devices,
             &mut self.sources,
@@ -472,6 +475,7 @@ impl SteeringMaps {
             &mut self.overlays,
             &mut self.gateway_tags,
             &mut self.interlocked,
+            &mut self.shapers,
             &mut self.policers,
         ];
         all.into_iter().map(RepairMap::repair).sum()

@@ -4,6 +4,7 @@
 #[deny(unsafe_code)]
 pub(crate) mod attach;
 mod backend_slots;
+mod bandwidth;
 mod capture;
 mod dsr;
 pub(crate) mod encryption;
@@ -31,7 +32,6 @@ mod native;
 mod nodeport;
 mod object;
 mod outcomes;
-mod policer;
 mod policy;
 mod reset_timeout;
 mod ruleset_epoch;
@@ -51,7 +51,7 @@ use aya::maps::Map;
 use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
 
-use self::attach::{AttachPoint, Attachment, egress_filter_devices};
+use self::attach::{AttachPoint, AttachedProgram, egress_filter_devices};
 pub(crate) use self::capture::SampleRing;
 pub use self::capture::{MAX_SAMPLE_LEN, PacketSample, SampleFilter};
 pub use self::dsr::DsrDrops;
@@ -162,7 +162,7 @@ pub struct BpfDatapath {
     ruleset_epoch: (BpfArray<u32>, u32),
     heartbeat: Arc<HeartbeatMap>,
     pub(crate) pins: PathBuf,
-    pub(crate) links: BTreeMap<(AttachPoint, u32), Attachment>,
+    pub(crate) links: BTreeMap<(AttachPoint, u32), AttachedProgram>,
     /// Whether tc ingress programs attach as clsact filters instead of tcx links.
     pub(crate) clsact: bool,
     /// Whether the XDP programs can read the skb behind a packet.
@@ -310,7 +310,6 @@ impl BpfDatapath {
             "route_cache",
             "last_detour",
             "queued_rounds",
-            "handed",
             "upcall_usage",
             "upcall_shares",
             "scratch_space",

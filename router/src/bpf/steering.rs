@@ -54,12 +54,6 @@ impl BpfDatapath {
         self.maps.upcall_veths.set(worker, upcall, doing)
     }
 
-    /// Stops the tc programs from sending packets to a worker.
-    pub(crate) fn remove_upcall(&mut self, worker: u32) -> Result<(), RouterError> {
-        let doing = "cannot unregister an upcall veth";
-        self.maps.upcall_veths.unset(&worker, doing)
-    }
-
     /// Records the ifindex of a kernel VXLAN device under its key in `overlays`
     /// (`router/bpf/forward/redirect.h`). An `ifindex` of 0 clears the entry.
     pub(crate) fn set_overlay(&mut self, key: u32, ifindex: u32) -> Result<(), RouterError> {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aya::Ebpf;
-use aya::programs::{SchedClassifier, TestRun, TestRunOptions, Xdp};
+use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 use viaduct_fib::{FibUpdate, PortId};
 use viaduct_ir::{PolicyTables, Protocol};
 
 use super::flow_entry::{FlowEntry, FlowTuple};
 use super::flow_table::{FlowOperation, FlowTable};
-use super::keys::{DeviceEntry, PrefixKey, VtepKey};
+use super::keys::{PrefixKey, VtepKey};
 use super::maps::{BpfMap, MirroredHash, MirroredMap};
 use super::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 use super::policy::PolicyMaps;
@@ -32,10 +32,6 @@ const MAX_FRAME_LEN: usize = 4096;
 const TC_ACT_REDIRECT: u32 = 7;
 /// The tc return code that passes a packet to the next program or to the kernel.
 const TCX_NEXT: u32 = u32::MAX;
-/// The XDP return code that passes a packet to the kernel, from `linux/bpf.h`.
-const XDP_PASS: u32 = 2;
-/// The ifindex of the loopback interface, on which test frames appear to arrive.
-const LOOPBACK: u32 = 1;
 /// The offset of `ifindex` in `struct __sk_buff` (`linux/bpf.h`).
 const IFINDEX_OFFSET: usize = 40;
 
@@ -46,8 +42,6 @@ pub enum TestProgram {
     Pod,
     /// The tc program on the underlay.
     Underlay,
-    /// The XDP program on the underlay.
-    UnderlayXdp,
 }
 
 impl TestProgram {
@@ -55,7 +49,6 @@ impl TestProgram {
         match self {
             Self::Pod => "viaduct_tc_pod",
             Self::Underlay => "viaduct_tc_underlay",
-            Self::UnderlayXdp => "viaduct_underlay",
         }
     }
 }
@@ -78,7 +71,6 @@ pub struct BpfTestRunner {
     ebpf: Ebpf,
     vteps: MirroredHash<VtepKey, u32>,
     cluster: MirroredHash<PrefixKey, u32>,
-    devices: MirroredHash<u32, DeviceEntry>,
     flows: Arc<FlowTable>,
     nat_offload: NatOffload,
     policies: PolicyMaps,
@@ -130,15 +122,12 @@ impl BpfTestRunner {
             reads_kernel: super::has_btf(),
         }
         .load(None, false)?;
-        for name in ["viaduct_tc_pod", "viaduct_tc_underlay", "viaduct_tc_behind"] {
+        for name in ["viaduct_tc_pod", "viaduct_tc_underlay"] {
             let loaded = classifier(&mut ebpf, name)?.load();
             loaded.map_err(|e| failed(format!("cannot load {name}"))(format_error_chain(&e)))?;
         }
-        let loaded = xdp(&mut ebpf)?.load();
-        loaded.map_err(|e| failed("cannot load viaduct_underlay")(format_error_chain(&e)))?;
         let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, false)?);
         Ok(Self {
-            devices: MirroredMap::new("devices", BpfMap::from_ebpf(&mut ebpf, "devices")?),
             vteps: MirroredMap::new("vteps", BpfMap::from_ebpf(&mut ebpf, "vteps")?),
             cluster: MirroredMap::new("cluster", BpfMap::from_ebpf(&mut ebpf, "cluster")?),
             fast_path: FastPathFib::from_ebpf(&mut ebpf)?,
@@ -221,9 +210,23 @@ impl BpfTestRunner {
         program: TestProgram,
         frame: &[u8],
     ) -> Result<TestRunVerdict, RouterError> {
-        match program {
-            TestProgram::UnderlayXdp => self.run_xdp(frame),
-            TestProgram::Pod | TestProgram::Underlay => self.run_tc(program.name(), frame),
+        let name = program.name();
+        let before = self.tx_packets_by_port()?;
+        let (return_code, out) = run_classifier(&mut self.ebpf, name, None, frame)?;
+        match return_code {
+            TCX_NEXT => Ok(TestRunVerdict::Passed),
+            TC_ACT_REDIRECT => {
+                let after = self.tx_packets_by_port()?;
+                let port = after.iter().find(|(id, sent)| before.get(id) != Some(sent));
+                let port = port.map(|(id, _)| *id).ok_or_else(|| {
+                    RouterError::new(
+                        format!("cannot test-run {name} on a frame"),
+                        "no interface counted the redirected frame",
+                    )
+                })?;
+                Ok(TestRunVerdict::Forwarded(port, out))
+            }
+            _ => Ok(TestRunVerdict::Dropped),
         }
     }
 
@@ -253,56 +256,6 @@ impl BpfTestRunner {
             return Err(RouterError::new(doing, "it does not forward the frame"));
         }
         Ok(run.duration)
-    }
-
-    fn run_tc(&mut self, name: &str, frame: &[u8]) -> Result<TestRunVerdict, RouterError> {
-        let before = self.tx_packets_by_port()?;
-        let (return_code, out) = run_classifier(&mut self.ebpf, name, None, frame)?;
-        match return_code {
-            TCX_NEXT => Ok(TestRunVerdict::Passed),
-            TC_ACT_REDIRECT => {
-                let after = self.tx_packets_by_port()?;
-                let port = after.iter().find(|(id, sent)| before.get(id) != Some(sent));
-                let port = port.map(|(id, _)| *id).ok_or_else(|| {
-                    RouterError::new(
-                        format!("cannot test-run {name} on a frame"),
-                        "no interface counted the redirected frame",
-                    )
-                })?;
-                Ok(TestRunVerdict::Forwarded(port, out))
-            }
-            _ => Ok(TestRunVerdict::Dropped),
-        }
-    }
-
-    /// Runs the XDP program on a test frame that appears to arrive on the loopback device. That
-    /// device is in the BPF device map only during the run. If it stayed in the map, later test
-    /// runs of the tc programs would not only look up fast-path entries, but also apply the rules
-    /// that steer packets to the workers.
-    fn run_xdp(&mut self, frame: &[u8]) -> Result<TestRunVerdict, RouterError> {
-        let doing = "cannot test-run the XDP program on a frame";
-        let device = DeviceEntry {
-            workers: 1,
-            pulls: 1,
-            ..DeviceEntry::default()
-        };
-        self.devices.set(LOOPBACK, device, doing)?;
-        let mut out = vec![0; MAX_FRAME_LEN];
-        let mut options = TestRunOptions::new();
-        options.data_in = Some(frame);
-        options.data_out = Some(&mut out);
-        let run = xdp(&mut self.ebpf)?.test_run(options);
-        self.devices.unset(&LOOPBACK, doing)?;
-        let run = run.map_err(|e| failed(doing)(format_error_chain(&e)))?;
-        out.truncate(usize::try_from(run.data_size_out).unwrap_or(MAX_FRAME_LEN));
-        if run.return_value != XDP_PASS {
-            return Ok(TestRunVerdict::Dropped);
-        }
-        if out == frame {
-            return Ok(TestRunVerdict::Passed);
-        }
-        // XDP decapsulated the frame and tagged it for the tc program that delivers it.
-        self.run_tc("viaduct_tc_behind", &out)
     }
 
     fn tx_packets_by_port(&self) -> Result<BTreeMap<PortId, u64>, RouterError> {
@@ -350,11 +303,4 @@ fn run_classifier(
     })?;
     out.truncate(usize::try_from(run.data_size_out).unwrap_or(MAX_FRAME_LEN));
     Ok((run.return_value, out))
-}
-
-fn xdp(ebpf: &mut Ebpf) -> Result<&mut Xdp, RouterError> {
-    let name = TestProgram::UnderlayXdp.name();
-    let program = ebpf.program_mut(name).and_then(|p| p.try_into().ok());
-    let doing = format!("cannot find the XDP program {name}");
-    program.ok_or_else(|| RouterError::new(doing, "it is not in the eBPF object file"))
 }

@@ -43,7 +43,7 @@ fn the_verifier_accepts_the_forwarding_programs() {
         native_routing: true,
         node_ports: true,
         locks_all_pods: true,
-        policers: true,
+        limits: true,
         memif: true,
         ..usual
     };

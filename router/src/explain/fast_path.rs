@@ -55,8 +55,6 @@ pub enum FastPathMiss {
     /// The packet needs an outer UDP checksum, but cannot be sent through the kernel's VXLAN
     /// device, which would compute that checksum. This happens on an ECMP route, for example.
     Checksum,
-    /// The ingress or egress interface is attached with XDP and AF_XDP sockets.
-    AfXdp,
     /// The fast path is disabled in the configuration.
     Disabled,
 }
@@ -65,7 +63,7 @@ impl fmt::Display for FastPathMiss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NotForwarded => "the fast path cannot forward this packet",
-            Self::RateLimited => "a pod has a bandwidth limit, which the workers enforce",
+            Self::RateLimited => "a pod has a bandwidth limit, which a qdisc enforces",
             Self::Policy => "a network policy selects one of the pods",
             Self::VlanTag => "the fast path does not forward frames with VLAN tags",
             Self::Options => {
@@ -78,9 +76,6 @@ impl fmt::Display for FastPathMiss {
             Self::Checksum => {
                 "the fast path cannot compute the outer UDP checksum on this route (ECMP, for \
                  example)"
-            }
-            Self::AfXdp => {
-                "the device has AF_XDP sockets (`attach`), so workers receive its packets"
             }
             Self::Disabled => "the fast path is disabled in the configuration ([ebpf])",
         })
@@ -101,8 +96,8 @@ pub(super) fn predict(
     let (Verdict::Send(egress), Some(packet)) = (verdict, &parsed.packet) else {
         return Err(FastPathMiss::NotForwarded);
     };
-    let from = |port: &Port| port.limits.from_pod.is_some();
-    let to = |port: &Port| port.limits.to_pod.is_some();
+    let from = |port: &Port| port.limits.from_pod;
+    let to = |port: &Port| port.limits.to_pod;
     if port.is_some_and(from) || fib.port(egress).is_some_and(to) {
         return Err(FastPathMiss::RateLimited);
     }

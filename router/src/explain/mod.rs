@@ -1,6 +1,6 @@
 //! A dry run of forwarding, for `viaduct explain`.
 //!
-//! [`forward`] runs on a copy of the frame with a fresh state. No rate limit is charged, no flow is
+//! [`forward`] runs on a copy of the frame with a fresh state. No flow is
 //! cached and no counter changes.
 
 mod fast_path;

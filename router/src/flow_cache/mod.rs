@@ -121,9 +121,6 @@ pub(crate) struct ForwardingDecision {
     pub(crate) egress: PortId,
     /// The route's MTU.
     pub(crate) mtu: u16,
-    /// Whether the decision can be cached, which is the case if it depends only on the flow key and
-    /// the FIB.
-    pub(crate) cacheable: bool,
     /// Whether the sender may leave checksums partial. A memif client cannot.
     pub(crate) has_offloads: bool,
 }
@@ -330,7 +327,7 @@ impl<E: CacheEntry> FlowCache<E> {
         decision: ForwardingDecision,
         packet: &[u8],
     ) {
-        if !decision.cacheable || self.sets.is_empty() {
+        if self.sets.is_empty() {
             return;
         }
         let Some(entry) = E::new::<S>(key, self.stamp, decision, packet) else {

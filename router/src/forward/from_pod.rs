@@ -1,4 +1,4 @@
-//! Forwarding stages for frames from a pod: parse, anti-spoofing, rate limit, route.
+//! Forwarding stages for frames from a pod: parse, anti-spoofing, route.
 
 use viaduct_encap::{MacAddr, ethernet};
 use viaduct_fib::{Fib, Port, PortId};
@@ -11,8 +11,6 @@ use super::{StageResult, WorkerState};
 use crate::drop_reason::DropReason;
 use crate::flow_cache::ForwardingDecision;
 use crate::frame::Frame;
-use crate::rate_limit::PodDirection;
-use crate::tick::Tick;
 
 #[inline(always)]
 pub(super) fn decide(
@@ -20,9 +18,7 @@ pub(super) fn decide(
     state: &mut WorkerState,
     frame: &mut Frame<'_>,
     ingress: PortId,
-    tick: Tick,
 ) -> StageResult<ForwardingDecision> {
-    let frame_len = frame.len();
     let port = fib.port(ingress).ok_or(DropReason::UnknownPort)?;
     let header = pull_ethernet(frame)?;
     if header.source != port.mac {
@@ -36,8 +32,8 @@ pub(super) fn decide(
         kind => kind,
     };
     match ether_type {
-        ethernet::IPV4 => route_from_pod::<V4>(fib, state, frame, ingress, port, frame_len, tick),
-        ethernet::IPV6 => route_from_pod::<V6>(fib, state, frame, ingress, port, frame_len, tick),
+        ethernet::IPV4 => route_from_pod::<V4>(fib, state, frame, ingress, port),
+        ethernet::IPV6 => route_from_pod::<V6>(fib, state, frame, ingress, port),
         _ => Err(DropReason::NotIp.into()),
     }
 }
@@ -49,26 +45,14 @@ fn route_from_pod<V: IpVersionMarker>(
     frame: &mut Frame<'_>,
     ingress: PortId,
     port: &Port,
-    frame_len: usize,
-    tick: Tick,
 ) -> StageResult<ForwardingDecision> {
     let inner = parse::<V>(frame, port.network)?;
     // Anti-spoofing: the source must be one of the pod's own addresses.
     if fib.local(port.network, inner.ip.src) != Some(ingress) {
         return Err(DropReason::SpoofedSource.into());
     }
-    let rate = port.limits.from_pod.as_ref();
-    let limiter = &state.limiter;
-    if !limiter.admit(ingress, PodDirection::FromPod, rate, frame_len, tick) {
-        return Err(DropReason::RateFromPod.into());
-    }
     let egress = route(fib, &inner, state.is_admitted)?;
-    let decision = transmit(state, frame, &inner, &egress)?;
-    Ok(ForwardingDecision {
-        // Every packet of a rate-limited pod must be charged, so its flows are not cached.
-        cacheable: decision.cacheable && rate.is_none(),
-        ..decision
-    })
+    transmit(state, frame, &inner, &egress)
 }
 
 #[cold]

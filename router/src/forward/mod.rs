@@ -34,7 +34,6 @@ use crate::flow_cache::{
     IPV4_FLOWS_PER_IPV6_FLOW, IngressSide, Ipv6FlowEntry, Ipv6FlowKey, has_ipv6, is_ipv6,
 };
 use crate::frame::Frame;
-use crate::rate_limit::BandwidthLimiter;
 use crate::tick::Tick;
 
 /// The ID of the default overlay network. This is the only network whose packets the kernel can
@@ -57,8 +56,6 @@ pub struct WorkerState {
     has_ipv6_tunnel: bool,
     /// Whether the current packet may go to a pod under a policy.
     is_admitted: bool,
-    /// The pods' bandwidth limits, shared with the other workers.
-    limiter: BandwidthLimiter,
 }
 
 impl WorkerState {
@@ -72,14 +69,6 @@ impl WorkerState {
             flows: FlowCache::new(flows),
             ipv6_flows: FlowCache::new(flows.div_ceil(IPV4_FLOWS_PER_IPV6_FLOW)),
             ..Self::default()
-        }
-    }
-
-    /// Creates a state like [`new`](Self::new) that also enforces bandwidth limits.
-    pub(crate) fn with_limiter(flows: usize, limiter: BandwidthLimiter) -> Self {
-        Self {
-            limiter,
-            ..Self::new(flows)
         }
     }
 }
@@ -284,7 +273,7 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
         let decision = if S::UNDERLAY {
             from_underlay::decide(self.fib, state, frame)
         } else {
-            from_pod::decide(self.fib, state, frame, self.ingress, self.tick)
+            from_pod::decide(self.fib, state, frame, self.ingress)
         }?;
         let packet = frame.packet();
         state.has_ipv6_tunnel |= decision.egress == PortId::UNDERLAY && is_ipv6(packet);

@@ -84,7 +84,6 @@ pub(super) fn transmit(
     Ok(ForwardingDecision {
         egress,
         mtu,
-        cacheable: true,
         has_offloads: true,
     })
 }

@@ -279,7 +279,6 @@ impl Leases {
         let decision = ForwardingDecision {
             egress,
             mtu: lease.max_len,
-            cacheable: true,
             has_offloads: false,
         };
         lease.shortcut = FlowCacheEntry::new::<S>(grant.key?, self.stamp, decision, rewritten)?;

@@ -8,25 +8,40 @@ use crate::bpf::XdpMode;
 use crate::error::RouterError;
 use crate::sys::{self, Offload};
 
+/// The programs and sockets that an interface has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Attachment {
+    /// Only the tc programs. Packets reach each worker through its upcall veth.
+    #[default]
+    Tc,
+    /// The tc programs, behind an XDP program that sends known flows to AF_XDP sockets on the
+    /// interface's own queues.
+    AfXdp(XdpMode),
+}
+
+impl Attachment {
+    /// Returns the mode of the XDP program, if there is one.
+    pub const fn xdp_mode(self) -> Option<XdpMode> {
+        match self {
+            Self::Tc => None,
+            Self::AfXdp(mode) => Some(mode),
+        }
+    }
+}
+
 /// The state of an interface that is attached to the datapath.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub struct AttachedInterface {
     /// The interface name.
     pub interface: String,
     /// The interface index.
     pub ifindex: u32,
-    /// The XDP mode of the interface, or `None` if the interface uses the tc hook instead. With tc,
-    /// packets reach each worker thread through a dedicated veth pair, the upcall veth.
-    pub mode: Option<XdpMode>,
-    /// Whether the interface is in AF_XDP mode: XDP takes known flows, and tc all other packets.
-    pub af_xdp: bool,
+    /// The programs and sockets that the interface has.
+    pub attachment: Attachment,
     /// The reason for the hook or the XDP mode, if the agent has chosen it.
     pub reason: Option<String>,
     /// The worker that owns queue 0. The next workers own the next queues.
     pub(crate) first_worker: usize,
-    /// The reason why native XDP failed, if it was tried.
-    pub not_native: Option<String>,
     /// Whether the kernel reports all of the interface's AF_XDP sockets as zero-copy.
     pub zero_copy: bool,
     /// The reason why zero-copy mode is not in use, if it was wanted.
@@ -44,9 +59,6 @@ pub struct AttachedInterface {
     /// Whether the interface is a veth that runs native XDP. On such an interface, a VLAN tag might
     /// be in the packet's metadata instead of its headers.
     pub native_veth: bool,
-    /// Whether the XDP program decapsulates fast-path packets and then leaves their delivery to a
-    /// tc program.
-    pub xdp_decap: bool,
     /// The underlay's own MAC, once known. Incoming frames must be addressed to it.
     pub own_mac: Option<MacAddr>,
     /// The pod behind the interface. `None` for the underlay.
@@ -64,31 +76,26 @@ impl AttachedInterface {
         }
     }
 
+    /// Returns whether the workers have AF_XDP sockets on the interface.
+    pub const fn has_sockets(&self) -> bool {
+        self.attachment.xdp_mode().is_some()
+    }
+
     /// Returns the RX queues that belong to one of `workers` workers.
-    pub fn queues_of(
+    pub(super) fn queues_of(
         &self,
         worker: usize,
         workers: usize,
     ) -> impl Iterator<Item = u32> + Clone + use<> {
         (0..self.queues)
-            .skip(self.rank(worker, workers))
+            .skip((worker + workers - self.first_worker) % workers)
             .step_by(workers)
-    }
-
-    /// Returns a worker's position in the order in which workers get this interface's queues.
-    pub(super) const fn rank(&self, worker: usize, workers: usize) -> usize {
-        (worker + workers - self.first_worker) % workers
-    }
-
-    /// Returns whether the interface has the tc programs of the default mode.
-    pub const fn has_tc_datapath(&self) -> bool {
-        self.mode.is_none() || self.af_xdp
     }
 
     /// Returns whether a worker transmits to the interface through its upcall veth.
     pub(super) fn sends_by_upcall(&self, worker: usize, workers: usize) -> bool {
         let mut own = self.queues_of(worker, workers);
-        self.has_tc_datapath() && own.all(|it| it >= self.tx_queues)
+        own.all(|it| it >= self.tx_queues)
     }
 
     /// Disables a NIC offload until the interface is detached. `why` is the reason for disabling
@@ -135,10 +142,7 @@ pub struct PodAttachment {
     /// Whether the kernel gets the pod's packets that the fast path does not forward, because it
     /// enforces the pod's network policies, bandwidth limit or source grant.
     pub bypasses_workers: bool,
-    /// Whether the pod has AF_XDP sockets in place of the fast path ([`AttachHook::Xdp`]). This must
-    /// be true if the workers enforce the pod's bandwidth limit.
-    pub sockets: bool,
-    /// Whether the pod has such sockets in addition to the fast path. `sockets` overrides it.
+    /// Whether the pod should get [`Attachment::AfXdp`].
     pub af_xdp: bool,
     /// Whether the interface belongs to a container whose startup is blocked until the interface
     /// has been attached to the datapath.

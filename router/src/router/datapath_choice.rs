@@ -10,7 +10,7 @@ use viaduct_encap::{IpPacket, OuterHeaders};
 use viaduct_fib::{Fib, PortId};
 
 use super::attached::{AttachedInterface, PodAttachment};
-use super::{Router, TcRole, WorkerLiveness};
+use super::{Router, WorkerLiveness};
 use crate::drop_reason::DropReason;
 use crate::explain::{FastPathMiss, FastPathMode, ForwardingPrediction, network_layer};
 use crate::forward::{DEFAULT_NETWORK, Verdict};
@@ -123,9 +123,7 @@ impl Router {
             None if self.attached(PortId::UNDERLAY).is_none() => {
                 DatapathChoice::Kernel(FallbackReason::NoUnderlay)
             }
-            None if attached.has_tc_datapath()
-                && frame.len() > upcall::max_frame_len() as usize =>
-            {
+            None if frame.len() > upcall::max_frame_len() as usize => {
                 DatapathChoice::Kernel(FallbackReason::TooLarge)
             }
             None if self
@@ -148,18 +146,14 @@ impl Router {
         from: &AttachedInterface,
         explained: &ForwardingPrediction,
     ) -> Result<FastPathMode, FastPathMiss> {
-        let in_tc = |it: &AttachedInterface| it.has_tc_datapath() || it.xdp_decap;
         let mode = explained.fast_path?;
-        if self.options.tc != TcRole::FastPath {
+        if !self.options.fast_path {
             return Err(FastPathMiss::Disabled);
         }
         let Verdict::Send(egress) = explained.verdict else {
             return Err(FastPathMiss::NotForwarded);
         };
         let to_pod = self.attached(egress).filter(|it| it.pod.is_some());
-        if !in_tc(from) || to_pod.is_some_and(|it| !it.has_tc_datapath()) {
-            return Err(FastPathMiss::AfXdp);
-        }
         if let (Some(pod), Some(packet)) = (&from.pod, &explained.packet)
             && egress == PortId::UNDERLAY
             && self.programs.is_for_workers(pod.vni, packet.dst) != Some(true)
@@ -169,7 +163,9 @@ impl Router {
         if mode == FastPathMode::ViaVxlanDevice && self.vxlan_devices == [None; 2] {
             return Err(FastPathMiss::Checksum);
         }
-        if from.af_xdp && (from.pod.is_some() || to_pod.is_some_and(|it| it.af_xdp)) {
+        if from.has_sockets()
+            && (from.pod.is_some() || to_pod.is_some_and(AttachedInterface::has_sockets))
+        {
             return Ok(FastPathMode::UntilKnown);
         }
         Ok(mode)

@@ -5,21 +5,21 @@ use std::net::IpAddr;
 use viaduct_encap::MacAddr;
 use viaduct_fib::PortId;
 
-use super::attached::{AttachHook, AttachedInterface, PodAttachment};
+use super::attached::{AttachHook, AttachedInterface, Attachment, PodAttachment};
 use super::xsk_binding::first_xsk_slot;
-use super::{Router, RouterOptions, TcRole};
+use super::{Router, RouterOptions};
 use crate::bpf::attach::AttachPoint;
 use crate::bpf::{DeviceEntry, XdpMode};
 use crate::error::RouterError;
+use crate::fd_limit;
 use crate::worker::PortQueues;
 use crate::xsk::Xsk;
 
 /// Returns the names of the eBPF programs that the underlay's attachment does not need.
 pub(super) const fn unused_programs(options: &RouterOptions) -> &'static [&'static str] {
     match options.underlay {
-        AttachHook::Tc => &["viaduct_underlay", "viaduct_tc_behind"],
-        AttachHook::Xdp if options.af_xdp => &["viaduct_tc_behind"],
-        AttachHook::Xdp => &["viaduct_tc_underlay"],
+        AttachHook::Tc => &["viaduct_underlay"],
+        AttachHook::Xdp => &[],
     }
 }
 
@@ -27,9 +27,9 @@ impl Router {
     /// Attaches an interface to the datapath under the ID `port`. `pod` must be `None` if the
     /// interface is the underlay interface.
     ///
-    /// In XDP mode, this also binds an AF_XDP socket to each queue and gives it to a worker. Until
-    /// the underlay is attached, pods' packets go to the kernel. In AF_XDP mode, an interface on
-    /// which XDP fails is attached at tc alone.
+    /// With XDP, this also binds an AF_XDP socket to each queue and gives it to a worker. An
+    /// interface on which that fails is attached at tc alone. Until the underlay is attached, pods'
+    /// packets go to the kernel.
     ///
     /// # Errors
     /// Names the step that failed. The interface is left unchanged.
@@ -43,22 +43,13 @@ impl Router {
         // Process late worker replies first, because one of them may free this port.
         self.workers.process_pending();
         self.check_free(port, interface, ifindex)?;
-        let options = &self.options;
-        let (sockets, af_xdp) = match &pod {
-            Some(pod) => (pod.sockets, pod.af_xdp && options.tc == TcRole::FastPath),
-            None if options.underlay == AttachHook::Xdp => (!options.af_xdp, options.af_xdp),
-            None => (false, false),
+        let wants_sockets = match &pod {
+            Some(pod) => pod.af_xdp && self.options.fast_path,
+            None => self.options.underlay == AttachHook::Xdp,
         };
         let mut new = AttachedInterface::at_tc(interface, ifindex, pod);
-        if sockets {
-            return self.attach_with_sockets(port, new);
-        }
-        if af_xdp {
-            let wanted = AttachedInterface {
-                af_xdp,
-                ..new.clone()
-            };
-            match self.attach_with_sockets(port, wanted) {
+        if wants_sockets {
+            match self.attach_with_sockets(port, new.clone()) {
                 Ok(attached) => return Ok(attached),
                 Err(error) => new.reason = Some(error.to_string()),
             }
@@ -77,6 +68,7 @@ impl Router {
         attached: AttachedInterface,
     ) -> Result<AttachedInterface, RouterError> {
         let ifindex = attached.ifindex;
+        fd_limit::check_fd_headroom(&format!("cannot attach {}", attached.interface), 1)?;
         let workers = 0..self.workers.len();
         let links = workers
             .map(|_| Box::new(PortQueues::via_upcall(port)))
@@ -87,7 +79,7 @@ impl Router {
             self.unregister(port, &attached);
             return Err(e);
         }
-        self.track_nat_connections(&attached)?;
+        self.track_nat_connections(&attached);
         self.programs.remove_stale_on_device(ifindex);
         self.record_attached(port, &attached);
         self.steer_pods_if_underlay(port)?;
@@ -169,11 +161,11 @@ impl Router {
         let pod = attached.pod.as_ref();
         let device = DeviceEntry {
             base: first_xsk_slot(port),
-            queues: match attached.mode {
+            queues: match attached.attachment {
                 _ if !open => 0,
-                Some(_) => attached.queues,
+                Attachment::AfXdp(_) => attached.queues,
                 // Each worker's upcall veth has one queue.
-                None => 1,
+                Attachment::Tc => 1,
             },
             workers,
             vni: pod.map_or(0, |pod| pod.vni.get()),
@@ -184,11 +176,9 @@ impl Router {
             no_slow_path: pod.map_or(0, |pod| u8::from(!pod.kernel_fallback)),
             native_veth: u8::from(attached.native_veth),
             port: port.0,
-            pulls: u8::from(attached.xdp_decap),
             bypasses_workers: pod.map_or(0, |pod| u8::from(pod.bypasses_workers)),
-            generic_xdp: u8::from(attached.mode == Some(XdpMode::Generic)),
-            has_fast_path: u8::from(attached.af_xdp),
-            first_worker: u16::try_from(attached.first_worker).unwrap_or(0),
+            generic_xdp: u8::from(attached.attachment == Attachment::AfXdp(XdpMode::Generic)),
+            first_worker: u32::try_from(attached.first_worker).unwrap_or(0),
         };
         self.programs
             .set_device(&attached.interface, attached.ifindex, device)
@@ -222,10 +212,7 @@ impl Router {
             };
             let index = if hooked.is_ok() { device } else { None };
             let noted = self.programs.set_overlay(family, index.unwrap_or(0));
-            // A node in AF_XDP mode also runs on a kernel that cannot attach tc programs.
-            if self.options.tc != TcRole::Disabled {
-                done = done.and(hooked).and(noted);
-            }
+            done = done.and(hooked).and(noted);
         }
         for index in gone {
             self.programs.detach(index);

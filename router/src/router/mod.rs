@@ -11,7 +11,6 @@ mod native;
 mod options;
 mod probe;
 mod stats;
-mod umem_growth;
 mod upcall_setup;
 mod worker_pool;
 mod workers;
@@ -24,10 +23,10 @@ use std::time::Duration;
 
 use viaduct_fib::{FibReaderFactory, FibUpdate, PortId};
 
-pub use self::attached::{AttachHook, AttachedInterface, PodAttachment};
+pub use self::attached::{AttachHook, AttachedInterface, Attachment, PodAttachment};
 pub use self::datapath_choice::{DatapathChoice, FallbackReason};
 use self::interfaces::unused_programs;
-pub use self::options::{RouterOptions, TcRole};
+pub use self::options::RouterOptions;
 pub use self::stats::RetiredCounters;
 pub use self::upcall_setup::UpcallVeths;
 pub use self::worker_pool::WorkerPool;
@@ -89,11 +88,11 @@ impl Router {
             heartbeat_timeout: options.heartbeat_timeout,
             features: BpfFeatures {
                 fail_closed: options.fail_closed,
-                fast_path: options.tc == TcRole::FastPath,
+                fast_path: options.fast_path,
                 native_routing: options.native_routing,
                 node_ports: options.fast_node_ports,
                 locks_all_pods: options.locks_all_pods,
-                policers: options.lacks_fallback,
+                limits: options.lacks_fallback,
                 memif: options.memif_budget.is_some(),
                 max_flows: Some(options.max_flows),
             },
@@ -122,10 +121,8 @@ impl Router {
         router
             .workers
             .start(&router.options, &router.programs, readers)?;
-        if router.options.tc != TcRole::Disabled {
-            let (programs, workers) = (&mut router.programs, &mut router.workers);
-            router.upcalls.create(&router.options, programs, workers)?;
-        }
+        let (programs, workers) = (&mut router.programs, &mut router.workers);
+        router.upcalls.create(&router.options, programs, workers)?;
         router.start_memif();
         Ok(router)
     }
@@ -147,12 +144,7 @@ impl Router {
     /// This needs Linux 5.14. Older kernels treat an RST as invalid if conntrack has missed part of
     /// the connection (`nf_conntrack_tcp_ignore_invalid_rst`).
     pub fn can_offload_connections(&self) -> bool {
-        self.options.tc == TcRole::FastPath && kernel_at_least(5, 14)
-    }
-
-    /// Returns whether a pod can stay attached under a policy. `sockets` is as in [`PodAttachment`].
-    pub fn can_offload_policy_flows(&self, sockets: bool) -> bool {
-        self.can_offload_connections() || (sockets && kernel_at_least(5, 14))
+        self.options.fast_path && kernel_at_least(5, 14)
     }
 
     /// Completes startup. Call this once all interfaces are attached and the maps are filled.
@@ -164,7 +156,6 @@ impl Router {
         // Use the shorter timeout from now on.
         self.busy_timeout = BUSY_TIMEOUT;
         let mut failed = self.programs.take_over_connections();
-        failed.extend(self.enable_xdp_decap().err());
         let ports = (0..).map(PortId).take(self.ports.len());
         failed.extend(ports.filter_map(|it| self.start_admitting(it).err()));
         (self.programs.remove_stale_attachments(), failed)

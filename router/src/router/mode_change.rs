@@ -3,8 +3,8 @@
 
 use viaduct_fib::PortId;
 
+use super::Router;
 use super::attached::AttachedInterface;
-use super::{Router, TcRole};
 use crate::bpf::attach::AttachPoint;
 use crate::error::RouterError;
 use crate::worker::PortQueues;
@@ -16,9 +16,9 @@ impl Router {
     /// # Errors
     /// Fails if a worker or an eBPF map cannot be updated.
     pub fn set_af_xdp(&mut self, port: PortId, af_xdp: bool) -> Result<(), RouterError> {
-        let current = self.attached(port).filter(|it| it.has_tc_datapath());
-        let Some(mut current) = current
-            .filter(|_| self.options.tc == TcRole::FastPath)
+        let Some(mut current) = self
+            .attached(port)
+            .filter(|_| self.options.fast_path)
             .cloned()
         else {
             return Ok(());
@@ -29,8 +29,7 @@ impl Router {
         self.rebase_bypassed_veth(port);
         let mut at_tc =
             AttachedInterface::at_tc(&current.interface, current.ifindex, current.pod.clone());
-        if af_xdp && !current.af_xdp {
-            current.af_xdp = true;
+        if af_xdp && !current.has_sockets() {
             current.first_worker = self.worker_with_fewest_pods();
             match self.add_sockets(port, &mut current) {
                 Ok(()) => return Ok(()),

@@ -9,34 +9,12 @@ use crate::bpf::NatOffload;
 use crate::error::RouterError;
 
 impl Router {
-    /// Starts tracking the connections that the kernel NATs and forwards to a pod. If the pod uses
-    /// AF_XDP, this also attaches a tc ingress program, which is needed to handle the pod's
-    /// replies. Does nothing for a pod outside the default network, because other networks have no
-    /// NAT.
-    ///
-    /// # Errors
-    /// Fails if that program cannot be attached, and has to lock the pod's packets too.
-    pub(super) fn track_nat_connections(
-        &mut self,
-        attached: &AttachedInterface,
-    ) -> Result<(), RouterError> {
-        let Some(pod) = attached.pod.as_ref().filter(|pod| pod.kernel_fallback) else {
-            return Ok(());
-        };
-        let (name, ifindex) = (&attached.interface, attached.ifindex);
-        if pod.sockets
-            && let Err(error) =
-                self.programs
-                    .attach_tc("viaduct_tc_passed", name, ifindex, pod.container)
-        {
-            return if self.options.locks_all_pods {
-                Err(error)
-            } else {
-                Ok(())
-            };
+    /// Starts tracking the connections that the kernel NATs and forwards to a pod. Only the default
+    /// network has NAT.
+    pub(super) fn track_nat_connections(&mut self, attached: &AttachedInterface) {
+        if attached.pod.as_ref().is_some_and(|pod| pod.kernel_fallback) {
+            self.programs.track_kernel_nat(attached.ifindex);
         }
-        self.programs.track_kernel_nat(ifindex);
-        Ok(())
     }
 
     /// Takes the handle that offloads NATed connections to the fast path. Returns `None` if the

@@ -9,7 +9,7 @@ use crate::error::RouterError;
 use crate::flow_cache::cache_bytes;
 use crate::frame::FRAME_SIZE;
 use crate::worker::PrivateUmem;
-use crate::xsk::{MAX_DEPTH, frames_for_shares, pod_share};
+use crate::xsk::{UNDERLAY_FRAMES, UPCALL_FRAMES};
 
 /// The bytes of kernel memory that each bound queue needs for every UMEM frame
 /// (`struct xdp_buff_xsk`, Linux `include/net/xsk_buff_pool.h`).
@@ -34,7 +34,7 @@ pub struct RouterOptions {
     pub flow_cache: usize,
     /// How long a worker can go without a heartbeat before the eBPF programs treat it as dead.
     pub heartbeat_timeout: Duration,
-    /// The XDP mode. `None` tries native mode and falls back to generic.
+    /// The underlay's XDP mode. `None` selects generic mode for a veth, and otherwise native mode.
     pub xdp_mode: Option<XdpMode>,
     /// Whether to request zero-copy mode for the underlay's AF_XDP sockets.
     pub zero_copy: bool,
@@ -44,25 +44,21 @@ pub struct RouterOptions {
     pub fail_closed: bool,
     /// The bpffs directory in which links are pinned.
     pub pins: PathBuf,
-    /// The hook at which the underlay is attached.
+    /// The hook at which the underlay is attached. XDP requires the fast path.
     pub underlay: AttachHook,
     /// The reason why that hook is tc, if XDP was wanted.
     pub not_xdp: Option<&'static str>,
-    /// Whether the node is in AF_XDP mode. It requires [`TcRole::FastPath`].
+    /// Whether pods have AF_XDP sockets by default.
     pub af_xdp: bool,
     /// Whether a network has no kernel fallback.
     pub lacks_fallback: bool,
-    /// Whether to allocate the AF_XDP buffers at startup, even if they could wait for a pod.
-    pub preallocate: bool,
-    /// Selects whether tc programs are used, and whether they forward packets themselves or only
-    /// redirect packets to the workers.
-    pub tc: TcRole,
+    /// Whether the tc programs forward packets themselves. Otherwise they steer all to the workers.
+    pub fast_path: bool,
     /// Whether to attach tc programs as clsact filters even if the kernel supports tcx.
     pub clsact: bool,
     /// Whether the eBPF programs keep per-flow counters.
     pub flows: bool,
-    /// Whether the fast path may exchange unencapsulated packets with on-link nodes. It requires
-    /// [`TcRole::FastPath`], and the underlay's tc datapath.
+    /// Whether the fast path may exchange unencapsulated packets with on-link nodes.
     pub native_routing: bool,
     /// Whether the fast path may open external clients' connections to Services.
     pub fast_node_ports: bool,
@@ -72,19 +68,6 @@ pub struct RouterOptions {
     pub locks_all_pods: bool,
     /// The most bytes of all memif clients' regions. `None` turns memif off.
     pub memif_budget: Option<u64>,
-}
-
-/// The role of the tc programs in the datapath.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TcRole {
-    /// The tc programs see only the packets of the kernel fallback. The workers therefore have no
-    /// upcall veths.
-    Disabled,
-    /// The tc programs redirect all overlay packets to the workers.
-    UpcallOnly,
-    /// The tc programs forward every packet that has a resolved route directly in the kernel,
-    /// without involving a worker.
-    FastPath,
 }
 
 impl RouterOptions {
@@ -104,7 +87,6 @@ impl RouterOptions {
 
     /// Fills in the choices that are left to the datapath.
     pub(super) fn resolve(&mut self) {
-        self.preallocate |= !self.can_defer_buffers();
         if self.af_xdp && self.cpus.is_none() {
             // The first CPUs tend to get the host's own work.
             let allowed = core_affinity::get_core_ids().unwrap_or_default();
@@ -128,22 +110,15 @@ impl RouterOptions {
         }
     }
 
-    /// Returns the number of frames guaranteed to each pod. They take the same memory at either
-    /// frame size.
-    pub(super) fn pod_share(&self) -> u32 {
-        pod_share(self.max_ports) * FRAME_SIZE / self.frame_size()
-    }
-
-    /// Returns the number of frames in a full-sized UMEM.
-    pub(super) fn frames(&self) -> usize {
-        // In AF_XDP mode, only a pod whose bandwidth limit needs the workers has a share.
-        if self.af_xdp && !self.lacks_fallback {
-            return frames_for_shares(0, self.pod_share()) + MAX_DEPTH as usize;
+    /// Returns the number of frames in a worker's UMEM. Pods' sockets have their own UMEMs.
+    pub(super) const fn frames(&self) -> usize {
+        match self.underlay {
+            AttachHook::Tc => UPCALL_FRAMES,
+            AttachHook::Xdp => UNDERLAY_FRAMES,
         }
-        frames_for_shares(self.max_ports, self.pod_share())
     }
 
-    /// Returns the full size of one worker's UMEM in bytes. It counts as locked memory.
+    /// Returns the size of one worker's UMEM in bytes. It counts as locked memory.
     pub fn frame_bytes(&self) -> u64 {
         (self.frames() as u64).saturating_mul(self.frame_size().into())
     }
@@ -155,9 +130,9 @@ impl RouterOptions {
         let workers = self.workers as u64;
         let flows = cache_bytes(self.flow_cache) as u64;
         let own = workers.saturating_mul(self.frame_bytes().saturating_add(flows));
-        // One anchor socket per worker, one queue per pod, and one underlay queue.
-        let (private, shared) = if self.af_xdp { (pods, 0) } else { (0, pods) };
-        let queues = workers.saturating_add(shared as u64).saturating_add(1);
+        // One anchor socket per worker, and one underlay queue.
+        let queues = workers.saturating_add(1);
+        let private = if self.af_xdp { pods } else { 0 };
         let each = u64::from(PrivateUmem::FRAMES) * (u64::from(FRAME_SIZE) + QUEUE_BYTES_PER_FRAME);
         let own = own.saturating_add(each.saturating_mul(private as u64));
         // The table of the smallest default size is left out, like the other maps.

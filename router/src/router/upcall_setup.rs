@@ -6,13 +6,10 @@ use std::thread;
 use aya::programs::links::FdLink;
 use viaduct_fib::PortId;
 
-use super::umem_growth::{Arena, full_arenas};
-use super::workers::WorkerHandle;
 use super::xsk_binding::{UNDERLAY_RING, first_xsk_slot};
 use super::{RouterOptions, WorkerPool};
 use crate::bpf::{BpfDatapath, UpcallEntry, XdpMode};
 use crate::error::{RouterError, describe_os_error};
-use crate::tun::Tun;
 use crate::upcall::{
     UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, encode_target_port,
 };
@@ -28,26 +25,16 @@ struct NewUpcallVeth {
     links: Vec<FdLink>,
 }
 
-/// Runs `work` on a separate thread, which may leave the host's network namespace.
-fn on_own_thread<T: Send>(
-    work: impl FnOnce() -> Result<T, RouterError> + Send,
-) -> Result<T, RouterError> {
-    let panicked = |_| RouterError::new("cannot prepare the workers", "a thread panicked");
-    thread::scope(|scope| scope.spawn(work).join().map_err(panicked)?)
-}
-
 /// The workers' upcall veths.
 #[derive(Default)]
 pub struct UpcallVeths {
     /// For each worker, the BPF links on both ends of its upcall veth, and the host end of that
     /// veth. The upcall veth passes packets between the tc programs and the worker.
     veths: Vec<(Vec<FdLink>, UpcallHostEnd)>,
-    /// The device that anchors the workers' UMEMs, once they have grown.
-    growth_anchor: Option<Tun>,
 }
 
 impl UpcallVeths {
-    /// Creates an upcall veth on each worker's current UMEM.
+    /// Creates an upcall veth for each worker, on its UMEM.
     pub(super) fn create(
         &mut self,
         options: &RouterOptions,
@@ -55,50 +42,12 @@ impl UpcallVeths {
         workers: &mut WorkerPool,
     ) -> Result<(), RouterError> {
         let umems: Vec<_> = workers.iter().map(|it| it.umem.clone()).collect();
-        let veths = on_own_thread(|| create_all(programs, &umems))?;
-        self.install(options, programs, workers, veths, Vec::new())
-    }
-
-    /// Gives every worker a full-sized UMEM, unless it has one.
-    ///
-    /// # Errors
-    /// Fails if a worker is not responding, or a UMEM or a veth cannot be created. All workers then
-    /// keep their UMEMs.
-    pub(super) fn grow_umems(
-        &mut self,
-        options: &RouterOptions,
-        programs: &mut BpfDatapath,
-        workers: &mut WorkerPool,
-    ) -> Result<(), RouterError> {
-        if options.preallocate || self.growth_anchor.is_some() {
-            return Ok(());
-        }
-        workers.iter().try_for_each(WorkerHandle::check_ready)?;
-        let (anchor, arenas) = on_own_thread(|| full_arenas(options))?;
-        let umems: Vec<_> = arenas.iter().map(|it| it.0.umem()).collect();
-        let veths = on_own_thread(|| create_all(programs, &umems))?;
-        self.growth_anchor = Some(anchor);
-        self.install(options, programs, workers, veths, arenas)
-    }
-
-    /// Gives each worker its upcall veth, and deletes its previous one. `arenas` has the veths'
-    /// UMEMs, or is empty if the workers keep theirs.
-    ///
-    /// # Errors
-    /// Fails if an eBPF map cannot be written. The periodic repair retries the write.
-    fn install(
-        &mut self,
-        options: &RouterOptions,
-        programs: &mut BpfDatapath,
-        workers: &mut WorkerPool,
-        veths: Vec<NewUpcallVeth>,
-        arenas: Vec<Arena>,
-    ) -> Result<(), RouterError> {
+        // The thread leaves the host's network namespace.
+        let veths = thread::scope(|scope| scope.spawn(|| create_all(programs, &umems)).join());
+        let veths = veths
+            .map_err(|_| RouterError::new("cannot prepare the workers", "a thread panicked"))??;
         let port = upcall_port_id(options.port_ids());
-        let depth = FillDepth::new(true, options.pod_share(), 1).fixed();
-        let mut arenas = arenas.into_iter();
-        let mut installed = Vec::new();
-        let mut result = Ok(());
+        let depth = FillDepth::new(MAX_DEPTH, 1).fixed();
         for (index, (veth, worker)) in (0u32..).zip(veths.into_iter().zip(workers.iter_mut())) {
             let NewUpcallVeth { pair, xsk, links } = veth;
             let fd = xsk.fd();
@@ -114,22 +63,13 @@ impl UpcallVeths {
                 queues: vec![xsk],
                 private: vec![None],
                 senders: 1,
-                tx_delegate: index as usize,
-                uses_upcall: false,
             });
-            // The kernel fallback forwards the worker's packets until the entry is back.
-            let removed = programs.remove_upcall(index);
-            // Freeing a UMEM takes milliseconds, so this thread holds the last reference.
-            let _previous = worker.umem.clone();
-            result = result
-                .and(removed)
-                .and(worker.set_upcall(link, arenas.next()))
-                .and(programs.set_socket(entry.slot, fd))
-                .and(programs.set_upcall(index, entry, pair.worker_ifindex));
-            installed.push((links, pair.host_end));
+            worker.set_upcall(link)?;
+            programs.set_socket(entry.slot, fd)?;
+            programs.set_upcall(index, entry, pair.worker_ifindex)?;
+            self.veths.push((links, pair.host_end));
         }
-        self.veths = installed;
-        result
+        Ok(())
     }
 
     /// Prepares `frame` for injection into a worker by tagging the frame as coming from the

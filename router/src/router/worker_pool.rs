@@ -10,16 +10,15 @@ use crossbeam::queue::ArrayQueue;
 use viaduct_fib::{FibReaderFactory, PortId};
 
 use super::workers::{INBOX_CAPACITY, REPLY_TIMEOUT, WorkerHandle, WorkerHealth};
-use super::{AttachedInterface, RouterOptions, umem_growth};
+use super::{AttachedInterface, RouterOptions};
 use crate::bpf::BpfDatapath;
 use crate::counters::{PortTotals, WorkerCounters, WorkerTotals, port_totals, worker_totals};
 use crate::error::{RouterError, describe_os_error};
 use crate::memif::LinkInbox;
-use crate::rate_limit::BandwidthLimiter;
 use crate::tun::Tun;
 use crate::worker::drop_samples::DropSampleQueue;
 use crate::worker::{Mailbox, WorkerParts, WorkerShared, mailboxes};
-use crate::xsk::UPCALL_FRAMES;
+use crate::xsk::FrameArena;
 
 /// Name template of the TUN device through which workers punt packets to the kernel.
 const PUNT_DEVICE: &str = "viaduct%d";
@@ -31,9 +30,7 @@ pub struct WorkerPool {
     /// worker.
     mailboxes: Arc<[Mailbox]>,
     tun: Arc<Tun>,
-    limiter: BandwidthLimiter,
     heartbeat_timeout: Duration,
-    pod_share: u32,
 }
 
 impl WorkerPool {
@@ -46,9 +43,7 @@ impl WorkerPool {
             workers: Vec::new(),
             mailboxes,
             tun: Arc::new(tun),
-            limiter: BandwidthLimiter::new(options.port_ids()),
             heartbeat_timeout: options.heartbeat_timeout,
-            pod_share: options.pod_share(),
         })
     }
 
@@ -78,12 +73,12 @@ impl WorkerPool {
         readers: &FibReaderFactory,
     ) -> io::Result<WorkerHandle> {
         let ports = options.port_ids();
-        let frames = if options.preallocate {
-            options.frames()
-        } else {
-            UPCALL_FRAMES
-        };
-        let (area, frames) = umem_growth::anchored_arena(options, frames, &self.tun, index)?;
+        let frames = u32::try_from(options.frames()).map_err(io::Error::other)?;
+        let (area, frames) = FrameArena::new(frames, options.frame_size())?;
+        // A UMEM's first socket owns it, and others can share it only while that socket is bound.
+        // So that socket is bound to the TUN device, which outlives every port.
+        let queue = u32::try_from(index).map_err(io::Error::other)?;
+        area.umem().anchor(self.tun.name(), queue)?;
         let sleeper = self
             .mailboxes
             .get(index)
@@ -114,11 +109,8 @@ impl WorkerPool {
             frames,
             ports,
             flows: options.flow_cache,
-            limiter: self.limiter.for_worker(),
             tun: Arc::clone(&self.tun),
-            heartbeats: (0..options.workers)
-                .map(|worker| programs.beat(worker))
-                .collect(),
+            heartbeat: programs.beat(index),
             adaptive: options.adaptive,
             gather: options.gather,
             heartbeat_timeout: options.heartbeat_timeout,
@@ -153,18 +145,12 @@ impl WorkerPool {
         self.workers.iter_mut()
     }
 
-    pub(super) fn pod_share(&self) -> u32 {
-        self.pod_share
-    }
-
     pub(super) fn process_pending(&mut self) {
         self.iter_mut().for_each(WorkerHandle::process_pending);
     }
 
     pub(super) fn remove_port(&mut self, port: PortId, attached: &AttachedInterface) {
-        // Go in reverse order, so that handed-off packets reach a worker that can still send them.
-        let (last, first) = self.workers.split_at_mut(attached.first_worker);
-        for worker in first.iter_mut().chain(last).rev() {
+        for worker in &mut self.workers {
             worker.remove_port(port, &attached.interface, attached.ifindex);
         }
     }

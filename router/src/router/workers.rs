@@ -12,7 +12,7 @@ use crate::bpf::WorkerHeartbeat;
 use crate::error::RouterError;
 use crate::sys;
 use crate::worker::{PortQueues, Worker, WorkerParts, WorkerReply, WorkerRequest, WorkerShared};
-use crate::xsk::{FrameArena, FrameId, Umem};
+use crate::xsk::Umem;
 
 /// How long to wait for a worker to reply.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,9 +24,7 @@ pub(super) const INBOX_CAPACITY: usize = 16;
 pub enum WorkerLiveness {
     /// The worker's heartbeat is fresh.
     Alive,
-    /// The eBPF programs send no packets to this worker because a heartbeat has timed out. The
-    /// heartbeat is either this worker's own, or that of another worker that transmits packets on
-    /// this worker's behalf.
+    /// The eBPF programs send no packets to this worker because its heartbeat has timed out.
     Unresponsive,
     /// The worker's thread has exited because of a panic.
     Exited,
@@ -37,9 +35,7 @@ pub enum WorkerLiveness {
 pub struct WorkerHealth {
     /// Whether the worker is running and responsive.
     pub state: WorkerLiveness,
-    /// The time since the worker's last heartbeat, or `None` before the first heartbeat. The value
-    /// is also `None` while the worker deliberately stops its heartbeat. A worker does that if it
-    /// relies on another worker to transmit its packets and that other worker is unresponsive.
+    /// The time since the worker's last heartbeat, or `None` before the first heartbeat.
     pub heartbeat_age: Option<Duration>,
     /// The panic message, if the worker has panicked.
     pub panic: Option<String>,
@@ -84,8 +80,7 @@ impl WorkerHandle {
         cpu: Option<usize>,
     ) -> std::io::Result<Self> {
         let (index, shared) = (parts.index, Arc::clone(&parts.shared));
-        let beat = parts.heartbeats.get(index).cloned();
-        let beat = beat.ok_or(std::io::ErrorKind::InvalidInput)?;
+        let heartbeat = parts.heartbeat.clone();
         let panicked = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name(format!("worker-{index}"))
@@ -107,7 +102,7 @@ impl WorkerHandle {
             umem,
             index,
             thread,
-            heartbeat: beat,
+            heartbeat,
             last_sequence: 0,
             pending_removals: BTreeMap::new(),
             pending_reclaims: BTreeSet::new(),
@@ -151,7 +146,6 @@ impl WorkerHandle {
     /// Returns whether the worker can be expected to reply. This is the case if its thread is
     /// running and its last heartbeat is no older than the reply timeout.
     pub(super) fn may_reply(&self) -> bool {
-        // A worker that withholds its heartbeat because of another worker still replies.
         !self.thread.is_finished() && self.heartbeat_age().is_none_or(|age| age < REPLY_TIMEOUT)
     }
 
@@ -171,7 +165,7 @@ impl WorkerHandle {
     }
 
     /// Checks that the worker responds and has room for a request.
-    pub(super) fn check_ready(&self) -> Result<(), RouterError> {
+    fn check_ready(&self) -> Result<(), RouterError> {
         if !self.may_reply() || self.shared.inbox.is_full() {
             let why = "it is not responding, and the kernel fallback forwards its packets";
             return Err(self.unreachable(why));
@@ -186,21 +180,10 @@ impl WorkerHandle {
         Ok(self.wait_for(number))
     }
 
-    /// Gives the worker the socket of its upcall veth, and the socket's UMEM if that is a new one.
-    /// A stalled worker is no error: it handles the request when it resumes.
-    pub(super) fn set_upcall(
-        &mut self,
-        link: Box<PortQueues>,
-        umem: Option<(FrameArena, Vec<FrameId>)>,
-    ) -> Result<(), RouterError> {
-        let request = match umem {
-            Some((area, frames)) => {
-                self.umem = area.umem();
-                WorkerRequest::ReplaceUmem(link, area, frames)
-            }
-            None => WorkerRequest::Add(link),
-        };
-        if !self.request(request)? && self.thread.is_finished() {
+    /// Gives the worker the socket of its upcall veth. A stalled worker is no error: it handles the
+    /// request when it resumes.
+    pub(super) fn set_upcall(&mut self, link: Box<PortQueues>) -> Result<(), RouterError> {
+        if !self.request(WorkerRequest::Add(link))? && self.thread.is_finished() {
             return Err(self.unreachable("its thread has exited"));
         }
         Ok(())

@@ -2,16 +2,15 @@
 
 use viaduct_fib::PortId;
 
-use super::attached::AttachedInterface;
+use super::Router;
+use super::attached::{AttachedInterface, Attachment};
 use super::xsk_binding::{SocketMode, lacks_private_umems};
-use super::{Router, STARTUP_BUSY_TIMEOUT, TcRole};
 use crate::bpf::XdpMode;
 use crate::bpf::attach::AttachPoint;
 use crate::error::RouterError;
 use crate::fd_limit;
 use crate::sys::{self, Offload};
 use crate::worker::PortQueues;
-use crate::xsk::has_multi_buffer;
 
 /// Returns the reason why XDP cannot serve an underlay interface, if that is known in advance.
 pub fn xdp_obstacle(interface: &str) -> Option<&'static str> {
@@ -35,11 +34,13 @@ impl Router {
         let mut attached = new.clone();
         let mut result = self.attach_xsk(port, &mut attached, None);
         // Zero-copy needs native XDP, and some drivers refuse it only when the program attaches.
-        if attached.zero_copy && (result.is_err() || attached.mode == Some(XdpMode::Generic)) {
+        if attached.zero_copy
+            && (result.is_err() || attached.attachment == Attachment::AfXdp(XdpMode::Generic))
+        {
             self.detach(port)?;
             attached = new;
             attached.not_zero_copy = Some("native XDP failed in zero-copy mode".to_owned());
-            result = self.attach_xsk(port, &mut attached, Some(SocketMode::CopyAfterZeroCopy));
+            result = self.attach_xsk(port, &mut attached, Some(SocketMode::Copy));
         }
         result.map(|()| attached)
     }
@@ -54,8 +55,8 @@ impl Router {
         (0..self.workers.len()).min_by_key(count).unwrap_or(0)
     }
 
-    /// Returns the XDP mode for an interface in AF_XDP mode, and the reason. A NIC never gets generic
-    /// mode, which would copy the host's traffic too.
+    /// Returns an interface's XDP mode, and the reason. By default, a NIC never gets generic mode,
+    /// which would copy the host's traffic too.
     fn choose_xdp_mode(&self, attached: &AttachedInterface) -> (XdpMode, &'static str) {
         let configured = self.options.xdp_mode.filter(|_| attached.pod.is_none());
         match configured {
@@ -81,23 +82,11 @@ impl Router {
         let channels = self.options.checked_channels(interface, underlay)?;
         // Up to two descriptors per queue, plus the XDP link and the tc link.
         let doing = format!("cannot attach {interface}");
-        let per_queue = 1 + usize::from(attached.af_xdp);
-        fd_limit::check_fd_headroom(&doing, per_queue * channels.rx as usize + 2)?;
+        fd_limit::check_fd_headroom(&doing, 2 * channels.rx as usize + 2)?;
         (attached.queues, attached.tx_queues) = (channels.rx, channels.tx);
-        attached.mode = Some(XdpMode::Native);
-        let mut timeout = self.busy_timeout;
-        if attached.af_xdp {
-            let (mode, reason) = self.choose_xdp_mode(attached);
-            // A failure is not retried, because the interface then works at tc.
-            timeout = STARTUP_BUSY_TIMEOUT;
-            (attached.mode, attached.reason) = (Some(mode), Some(reason.to_owned()));
-        } else {
-            self.upcalls
-                .grow_umems(&self.options, &mut self.programs, &mut self.workers)?;
-            attached.reason = xdp_obstacle(interface)
-                .filter(|_| self.options.xdp_mode != Some(XdpMode::Generic))
-                .map(str::to_owned);
-        }
+        let (xdp_mode, reason) = self.choose_xdp_mode(attached);
+        attached.attachment = Attachment::AfXdp(xdp_mode);
+        attached.reason = Some(reason.to_owned());
         if let Ok(all) = sys::channels(interface)
             && all.rx > channels.rx
         {
@@ -107,10 +96,10 @@ impl Router {
             ));
         }
         let links = if underlay && self.options.zero_copy && mode.is_none() {
-            self.workers.bind_zero_copy_or_copy(attached, timeout)?
+            self.workers.bind_zero_copy_or_copy(attached)?
         } else {
             let mode = mode.unwrap_or(SocketMode::Copy);
-            let links = self.workers.bind(port, attached, mode, timeout);
+            let links = self.workers.bind(port, attached, mode);
             links.map_err(|e| e.describe(interface))?
         };
         let mut sockets = links.iter().flat_map(|link| &link.queues);
@@ -131,13 +120,14 @@ impl Router {
         let links = self.bind_sockets(port, attached, mode)?;
         let result = (self.register(port, attached, links))
             .and_then(|()| self.attach_xdp_program(attached))
-            .and_then(|()| self.attach_behind_xdp(port, attached));
+            .and_then(|()| self.attach_tc_program(port, attached));
         if let Err(e) = result {
             self.unregister(port, attached);
             self.programs.detach(attached.ifindex);
             attached.restore_offloads();
             return Err(e);
         }
+        self.track_nat_connections(attached);
         self.programs.remove_stale_on_device(attached.ifindex);
         self.record_attached(port, attached);
         if let Err(e) = self.start_admitting(port) {
@@ -147,19 +137,17 @@ impl Router {
         self.steer_pods_if_underlay(port)
     }
 
-    /// Lets XDP admit an interface's known flows to the workers. In AF_XDP mode, that waits until
-    /// this agent has replaced its predecessor's tc program, whose policies apply until then.
+    /// Lets XDP admit an interface's known flows to the workers. That waits until this agent has
+    /// replaced its predecessor's tc program, whose policies apply until then.
     pub(super) fn start_admitting(&mut self, port: PortId) -> Result<(), RouterError> {
-        let Some(attached) = self.attached(port).filter(|it| it.mode.is_some()).cloned() else {
+        let Some(attached) = self.attached(port).filter(|it| it.has_sockets()).cloned() else {
             return Ok(());
         };
         self.set_device(port, &attached, self.attached(PortId::UNDERLAY).is_some())?;
         let is_own = self
             .programs
             .runs_own_program(AttachPoint::TcIngress, attached.ifindex);
-        self.programs
-            .fast_path
-            .set_has_sockets(port, is_own || !attached.af_xdp)
+        self.programs.fast_path.set_has_sockets(port, is_own)
     }
 
     /// Attaches the XDP program and disables offloads that conflict with it.
@@ -167,8 +155,10 @@ impl Router {
         &mut self,
         attached: &mut AttachedInterface,
     ) -> Result<(), RouterError> {
-        let underlay = attached.pod.is_none();
-        if underlay {
+        let Attachment::AfXdp(mode) = attached.attachment else {
+            return Ok(());
+        };
+        if attached.pod.is_none() {
             attached.disable_offload(Offload::Lro, "LRO frames do not fit a worker's buffers")?;
             // A veth always keeps the tag in packet metadata, where its XDP program can read it.
             if !sys::is_veth(&attached.interface) {
@@ -180,86 +170,12 @@ impl Router {
             None => "viaduct_underlay",
         };
         let (name, ifindex) = (&attached.interface, attached.ifindex);
-        let wanted = if attached.af_xdp {
-            attached.mode
-        } else {
-            self.options.xdp_mode
-        };
-        // Such a link is of no use without the agent, and `xsk` pods must not inherit its mode.
-        let is_transient = attached.af_xdp && wanted == Some(XdpMode::Generic);
-        if is_transient {
-            self.programs.remove_pin(ifindex, wanted);
-        }
-        let (mode, not_native) =
-            self.programs
-                .attach(program, name, ifindex, wanted, self.busy_timeout)?;
-        if is_transient {
-            self.programs.remove_pin(ifindex, wanted);
-        }
-        attached.mode = Some(mode);
-        attached.not_native = not_native;
+        // A generic XDP program only costs time without the agent, so its link is not pinned.
+        self.programs.remove_pin(ifindex, Some(XdpMode::Generic));
+        self.programs
+            .attach(program, name, ifindex, mode, self.busy_timeout)?;
+        self.programs.remove_pin(ifindex, Some(XdpMode::Generic));
         attached.native_veth = mode == XdpMode::Native && sys::is_veth(&attached.interface);
-        // If GRO cannot be changed, assume that the interface does not support it.
-        if mode == XdpMode::Generic
-            && !attached.af_xdp
-            && sys::set_offload(&attached.interface, Offload::Gro, false).unwrap_or(false)
-        {
-            // Generic XDP runs after GRO, and GRO packets do not fit in a frame.
-            attached.disabled_offloads.push(Offload::Gro);
-        }
-        Ok(())
-    }
-
-    /// Attaches the tc programs. Outside AF_XDP mode, the underlay's delivers the packets that XDP
-    /// has decapsulated, and forwards those that XDP passes while the agent is down.
-    fn attach_behind_xdp(
-        &mut self,
-        port: PortId,
-        attached: &mut AttachedInterface,
-    ) -> Result<(), RouterError> {
-        if attached.af_xdp {
-            self.attach_tc_program(port, attached)?;
-        } else if attached.pod.is_none() && self.options.tc == TcRole::FastPath {
-            if !self.programs.reads_kernel && !has_multi_buffer() {
-                attached.reason =
-                    Some("workers decapsulate, because XDP needs BTF for checksums".to_owned());
-            }
-            self.programs.attach_tc(
-                "viaduct_tc_behind",
-                &attached.interface,
-                attached.ifindex,
-                false,
-            )?;
-            attached.xdp_decap = self.can_decap_in_xdp(attached);
-        }
-        self.track_nat_connections(attached)
-    }
-
-    /// Returns whether the XDP program is allowed to decapsulate VXLAN packets on this interface.
-    /// This requires that the interface's tc ingress program belongs to this agent, because another
-    /// agent's program might not understand the decapsulated packets. It also requires native XDP,
-    /// because with generic XDP the skb already exists and would keep its tunnel GSO state.
-    fn can_decap_in_xdp(&self, attached: &AttachedInterface) -> bool {
-        attached.mode == Some(XdpMode::Native)
-            && !attached.af_xdp
-            && self
-                .programs
-                .runs_own_program(AttachPoint::TcIngress, attached.ifindex)
-    }
-
-    /// Enables VXLAN decapsulation in the underlay interface's XDP program. Decapsulation is
-    /// enabled only if that interface's tc ingress program was loaded by this agent, not by another
-    /// one.
-    pub(super) fn enable_xdp_decap(&mut self) -> Result<(), RouterError> {
-        let Some(mut underlay) = self.attached(PortId::UNDERLAY).cloned() else {
-            return Ok(());
-        };
-        if underlay.xdp_decap || !self.can_decap_in_xdp(&underlay) {
-            return Ok(());
-        }
-        underlay.xdp_decap = true;
-        self.set_device(PortId::UNDERLAY, &underlay, true)?;
-        self.record_attached(PortId::UNDERLAY, &underlay);
         Ok(())
     }
 }

@@ -20,16 +20,13 @@ const UNDERLAY_QUEUES: u32 = 4096;
 /// The most copy-mode queues of the underlay on one worker's UMEM. With more, each would have too
 /// few frames for a burst. Further queues get a private UMEM, and only receive.
 const SHARED_QUEUES: usize = 4;
-/// TX ring sizes for the underlay and for a pod.
+/// The size of the TX rings on the worker's own UMEM.
 pub(super) const UNDERLAY_RING: u32 = 2048;
-const POD_RING: u32 = 512;
 
 /// The mode in which to bind an interface's sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SocketMode {
     Copy,
-    /// Copy mode, on queues that a zero-copy driver may still be releasing.
-    CopyAfterZeroCopy,
     ZeroCopy,
 }
 
@@ -51,7 +48,7 @@ impl Router {
     pub fn queues_unchanged(&self, port: PortId) -> bool {
         let attached = self.attached(port);
         attached.is_some_and(|it| match sys::channels(&it.interface) {
-            _ if it.mode.is_none() => true,
+            _ if !it.has_sockets() => true,
             _ if it
                 .bound_with_jumbo_mtu
                 .is_some_and(|was| was != has_jumbo_mtu(&it.interface)) =>
@@ -78,8 +75,8 @@ impl RouterOptions {
         }
     }
 
-    /// Returns the interface's TX queues, and the RX queues that the workers serve. Fails if the
-    /// packets of further queues would be dropped.
+    /// Returns the interface's TX queues, and the RX queues that the workers serve. The tc programs
+    /// get the packets of further queues.
     pub(super) fn checked_channels(
         &self,
         interface: &str,
@@ -89,18 +86,6 @@ impl RouterOptions {
         let Channels { rx, tx } =
             sys::channels(interface).map_err(|e| RouterError::new(doing(), e.to_string()))?;
         let limit = self.queue_limit(underlay);
-        if rx > limit && !self.af_xdp && (self.fail_closed || self.lacks_fallback) {
-            let key = if underlay {
-                ", or remove underlay.queues"
-            } else {
-                ""
-            };
-            let why = format!(
-                "it has {rx} receive queues but workers would serve at most {limit}, and no \
-                 kernel fallback would serve the rest. Reduce them (ethtool -L {interface}){key}"
-            );
-            return Err(RouterError::new(doing(), why));
-        }
         Ok(Channels {
             rx: rx.min(limit),
             tx,
@@ -112,37 +97,28 @@ impl WorkerPool {
     /// Binds an AF_XDP socket to each RX queue of an interface, and returns the sockets grouped by
     /// the worker that owns them.
     ///
-    /// A worker without a TX queue transmits through its upcall veth in AF_XDP mode. Otherwise one
-    /// other worker transmits on its behalf, which keeps each flow's packets in order.
+    /// A worker without a TX queue transmits through its upcall veth.
     pub(super) fn bind(
         &self,
         port: PortId,
         attached: &AttachedInterface,
         mode: SocketMode,
-        busy_timeout: Duration,
     ) -> Result<Vec<Box<PortQueues>>, BindError> {
         let (underlay, interface) = (port == PortId::UNDERLAY, &attached.interface);
-        let timeout = match mode {
-            SocketMode::CopyAfterZeroCopy => STARTUP_BUSY_TIMEOUT,
-            _ => busy_timeout,
-        };
-        let (most_shared, most_senders) = if underlay && mode != SocketMode::ZeroCopy {
-            (SHARED_QUEUES, SHARED_QUEUES)
-        } else if !underlay && attached.af_xdp {
-            (0, usize::MAX)
-        } else {
-            (usize::MAX, usize::MAX)
+        let (most_shared, most_senders) = match mode {
+            _ if !underlay => (0, usize::MAX),
+            SocketMode::Copy => (SHARED_QUEUES, SHARED_QUEUES),
+            SocketMode::ZeroCopy => (usize::MAX, usize::MAX),
         };
         let mut links = Vec::new();
-        let sending = attached.queues.min(attached.tx_queues).max(1) as usize;
         for (index, worker) in self.iter().enumerate() {
             let own = attached.queues_of(index, self.len());
             let shared = own.clone().count().min(most_shared);
-            let mut depth = FillDepth::new(underlay, self.pod_share(), shared);
+            let mut depth = FillDepth::new(MAX_DEPTH, shared);
             let mut sizes = RingSizes {
                 fill_and_completion: MAX_DEPTH,
                 receive: MAX_DEPTH,
-                transmit: if underlay { UNDERLAY_RING } else { POD_RING },
+                transmit: UNDERLAY_RING,
             };
             if mode == SocketMode::ZeroCopy {
                 // The host's own traffic arrives in these frames too. A small RX ring leaves the
@@ -152,21 +128,17 @@ impl WorkerPool {
             }
             // A socket on an RX-only queue cannot transmit.
             let senders = own.clone().filter(|it| *it < attached.tx_queues);
-            let delegate = attached.first_worker + attached.rank(index, self.len()) % sending;
             let mut link = PortQueues {
                 senders: senders.count().min(most_senders),
-                tx_delegate: delegate % self.len(),
-                uses_upcall: attached.sends_by_upcall(index, self.len()),
                 ..PortQueues::via_upcall(port)
             };
             for queue in own {
                 let mut private = None;
                 if link.queues.len() >= shared {
                     // Without locked memory to spare, a queue gets a few of the worker's frames.
-                    depth = FillDepth::new(false, 0, 1);
+                    depth = FillDepth::new(0, 1);
                     if !lacks_private_umems(&link) {
-                        let bound =
-                            retry_while_busy(|| PrivateUmem::bind(interface, queue), timeout);
+                        let bound = retry_while_busy(|| PrivateUmem::bind(interface, queue));
                         let error = bound.as_ref().err().and_then(io::Error::raw_os_error);
                         private = (!underlay || error != Some(libc::ENOBUFS)).then_some(bound);
                     }
@@ -175,7 +147,7 @@ impl WorkerPool {
                 let bind = || bind_one(&worker.umem, first, interface, queue, sizes, mode);
                 let bound = match private {
                     Some(bound) => bound.map(|(xsk, depth, umem)| (xsk, depth, Some(umem))),
-                    None => retry_while_busy(bind, timeout).map(|xsk| (xsk, depth, None)),
+                    None => retry_while_busy(bind).map(|xsk| (xsk, depth, None)),
                 };
                 let (xsk, depth, private) = bound.map_err(|e| BindError(queue, e))?;
                 link.queues.push(xsk);
@@ -215,14 +187,15 @@ fn bind_one(
 }
 
 /// Binds a socket, retrying with exponential backoff. A closed socket keeps its queue (`EBUSY`) and
-/// its locked memory (`ENOBUFS`) for a few milliseconds.
-fn retry_while_busy<T>(bind: impl Fn() -> io::Result<T>, timeout: Duration) -> io::Result<T> {
+/// its locked memory (`ENOBUFS`) for a few milliseconds. The timeout is long, because an interface
+/// that fails stays at tc.
+fn retry_while_busy<T>(bind: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let mut wait = Duration::from_millis(16);
     loop {
         match bind() {
             Err(e)
                 if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::ENOBUFS))
-                    && wait < timeout =>
+                    && wait < STARTUP_BUSY_TIMEOUT =>
             {
                 thread::sleep(wait);
                 wait *= 2;

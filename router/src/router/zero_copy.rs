@@ -1,7 +1,6 @@
 //! Requests zero-copy mode for the underlay's AF_XDP sockets, and falls back to copy mode.
 
 use std::io;
-use std::time::Duration;
 
 use viaduct_fib::PortId;
 
@@ -13,7 +12,7 @@ use crate::frame::SINGLE_BUFFER_MTU;
 use crate::netlink::generic;
 use crate::sys::{self};
 use crate::worker::PortQueues;
-use crate::xsk::FillDepth;
+use crate::xsk::{FillDepth, MAX_DEPTH};
 
 /// The fewest frames for a zero-copy queue. Drivers take frames from the fill ring in bulk.
 const MIN_QUEUE_FRAMES: u32 = 256;
@@ -47,15 +46,14 @@ impl WorkerPool {
     pub(super) fn bind_zero_copy_or_copy(
         &self,
         attached: &mut AttachedInterface,
-        busy_timeout: Duration,
     ) -> Result<Vec<Box<PortQueues>>, RouterError> {
         let jumbo = has_jumbo_mtu(&attached.interface);
         attached.bound_with_jumbo_mtu = Some(jumbo);
         let wanted = attached.clone();
         let interface = &wanted.interface;
-        let bind = |mode| self.bind(PortId::UNDERLAY, &wanted, mode, busy_timeout);
+        let bind = |mode| self.bind(PortId::UNDERLAY, &wanted, mode);
         let queues = (wanted.queues as usize).div_ceil(self.len());
-        let frames = FillDepth::new(true, self.pod_share(), queues).guaranteed();
+        let frames = FillDepth::new(MAX_DEPTH, queues).guaranteed();
         attached.not_zero_copy = Some(if jumbo {
             // If the RX ring fills up within a multi-buffer packet, `xsk_rcv_zc` (net/xdp/xsk.c)
             // leaves the packet unterminated, and reuses a frame that it has already delivered.
@@ -78,6 +76,6 @@ impl WorkerPool {
                 },
             }
         });
-        bind(SocketMode::CopyAfterZeroCopy).map_err(|e| e.describe(interface))
+        bind(SocketMode::Copy).map_err(|e| e.describe(interface))
     }
 }

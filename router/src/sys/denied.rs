@@ -6,13 +6,13 @@ use nix::sched::{CloneFlags, unshare};
 use socket2::{Domain, Socket, Type};
 
 /// Returns the name and the error of each denied system call without which the datapath cannot
-/// start. Creates a network namespace only if `needs_namespace` is set, and leaves nothing behind.
-pub fn denied_system_calls(needs_namespace: bool) -> Vec<(&'static str, io::Error)> {
+/// start. Leaves nothing behind.
+pub fn denied_system_calls() -> Vec<(&'static str, io::Error)> {
     let socket = Socket::new(Domain::from(libc::AF_XDP), Type::RAW, None);
     let calls = [
         ("bpf", bpf_error()),
         ("socket(AF_XDP)", socket.err()),
-        ("unshare", needs_namespace.then(unshare_error).flatten()),
+        ("unshare", unshare_error()),
     ];
     let denied = calls.into_iter().filter_map(|it| Some((it.0, it.1?)));
     denied.collect()

@@ -103,8 +103,6 @@ fn driver(interface: &str) -> Option<String> {
 /// A receive offload that changes frames before XDP or the kernel's stack sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Offload {
-    /// Generic receive offload: the kernel coalesces a flow's packets.
-    Gro,
     /// Large receive offload: the device coalesces a flow's packets.
     Lro,
     /// The device strips VLAN tags and reports them as metadata.
@@ -115,7 +113,6 @@ impl fmt::Display for Offload {
     /// Writes the feature's ethtool(8) name.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Gro => "generic-receive-offload",
             Self::Lro => "large-receive-offload",
             Self::RxVlan => "rx-vlan-offload",
         })
@@ -173,9 +170,9 @@ pub fn disable_tx_vlan_offload(interface: &str) -> io::Result<()> {
 /// Turns an offload on or off, like `ethtool -K`. Returns whether the offload was on before the
 /// call. An unsupported offload counts as off.
 pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Result<bool> {
-    /// The ethtool get command, set command and value bit for GRO (`include/uapi/linux/ethtool.h`).
-    const GRO: (u32, u32, u32) = (0x2b, 0x2c, 1);
-    const FLAGS: (u32, u32) = (0x25, 0x26);
+    /// The commands that get and set a device's flags (`include/uapi/linux/ethtool.h`).
+    const GET: u32 = 0x25;
+    const SET: u32 = 0x26;
     const LRO: u32 = 1 << 15;
     const RX_VLAN: u32 = 1 << 8;
     /// `struct ethtool_value` of `include/uapi/linux/ethtool.h`.
@@ -184,21 +181,20 @@ pub(crate) fn set_offload(interface: &str, offload: Offload, on: bool) -> io::Re
         cmd: u32,
         data: u32,
     }
-    let (get, set, bit) = match offload {
-        Offload::Gro => GRO,
-        Offload::Lro => (FLAGS.0, FLAGS.1, LRO),
-        Offload::RxVlan => (FLAGS.0, FLAGS.1, RX_VLAN),
+    let bit = match offload {
+        Offload::Lro => LRO,
+        Offload::RxVlan => RX_VLAN,
     };
     // SAFETY: all of these commands take a `struct ethtool_value`.
     let run = |cmd, data| unsafe { ethtool(interface, EthtoolValue { cmd, data }) };
-    let current = match run(get, 0) {
+    let current = match run(GET, 0) {
         Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(false),
         now => now?.data,
     };
     let was = current & bit != 0;
     if was != on {
         let data = if on { current | bit } else { current & !bit };
-        run(set, data)?;
+        run(SET, data)?;
     }
     Ok(was)
 }

@@ -25,9 +25,7 @@ impl Worker {
             if let Some(links) = &self.memif {
                 links.drain_taps(&mut self.io);
             }
-            if let Some(beat) = self.heartbeats.get(self.index) {
-                beat.count_followers(awaited);
-            }
+            self.heartbeat.count_followers(awaited);
         }
         count
     }

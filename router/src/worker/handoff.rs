@@ -1,5 +1,4 @@
-//! Hands off forwarded packets to another worker when this one has no TX queue on the egress
-//! interface.
+//! Hands off packets for a memif client to another worker, when this one has none of its rings.
 //!
 //! A frame cannot move between workers, because each worker's sockets use only its own UMEM. The
 //! packet is copied into a preallocated buffer, and the other worker copies it into one of its
@@ -243,7 +242,7 @@ impl Handoff {
 }
 
 /// Returns the bitmask that contains only `worker`.
-pub(super) fn bit(worker: usize) -> u64 {
+fn bit(worker: usize) -> u64 {
     u32::try_from(worker)
         .ok()
         .and_then(|n| 1u64.checked_shl(n))
@@ -251,7 +250,7 @@ pub(super) fn bit(worker: usize) -> u64 {
 }
 
 /// Iterates over the worker indexes in a bitmask.
-pub(super) fn workers(mut set: u64) -> impl Iterator<Item = usize> {
+fn workers(mut set: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let first = set.trailing_zeros();
         // Clear the lowest set bit, or stop if the mask is empty.

@@ -39,7 +39,6 @@ use crate::bpf::WorkerHeartbeat;
 use crate::counters::WorkerCounters;
 use crate::forward::{Prefetched, WorkerState};
 use crate::memif::LinkInbox;
-use crate::rate_limit::BandwidthLimiter;
 use crate::sys::{self, Sleeper};
 use crate::tick::Tick;
 use crate::tun::Tun;
@@ -74,9 +73,6 @@ pub(crate) enum WorkerRequest {
     /// Add a port. If the worker has it already, it returns the old queues.
     Add(Box<PortQueues>),
     Remove(PortId),
-    /// Move to another UMEM, and to an upcall socket that is bound to it. The worker must have no
-    /// socket on the old one but its upcall socket, which it returns.
-    ReplaceUmem(Box<PortQueues>, FrameArena, Vec<FrameId>),
     /// Reclaim the frames of a removed port, whose sockets are now closed.
     Reclaim(PortId),
     /// Panic on purpose, for tests.
@@ -118,15 +114,13 @@ pub(crate) struct Worker {
     /// Scratch space for received packets and their prefetched flow lookups. It is empty between
     /// batches.
     ahead: Vec<(ReceivedPacket, Prefetched)>,
-    /// The heartbeats of all workers. This worker's own heartbeat is at position `index`.
-    heartbeats: Vec<WorkerHeartbeat>,
-    index: usize,
+    heartbeat: WorkerHeartbeat,
     heartbeat_timeout: Duration,
     idle_policy: IdlePolicy,
     /// The index of the port that is served first in an iteration of the worker's loop. The index
     /// rotates through the ports.
     first: usize,
-    /// The epoch (version number) of the FIB from which the pods' rate limits were last loaded.
+    /// The epoch (version number) of the FIB from which the pods' limits were last loaded.
     epoch: u64,
 }
 
@@ -148,11 +142,8 @@ pub(crate) struct WorkerParts {
     pub(crate) ports: usize,
     /// Capacity of the flow cache.
     pub(crate) flows: usize,
-    /// The pods' bandwidth limits. All workers share the limiter's buckets.
-    pub(crate) limiter: BandwidthLimiter,
     pub(crate) tun: Arc<Tun>,
-    /// The heartbeats of all workers.
-    pub(crate) heartbeats: Vec<WorkerHeartbeat>,
+    pub(crate) heartbeat: WorkerHeartbeat,
     pub(crate) adaptive: bool,
     /// How long the worker sleeps between batches at high packet rates, so that packets accumulate.
     /// Applies only to adaptive workers, which do not busy-poll.
@@ -172,15 +163,13 @@ impl Worker {
                 parts.ports,
                 upcall_port_id(parts.ports),
                 handoff,
-                parts.limiter.clone(),
             ),
             epoch: u64::MAX,
             reader: parts.reader,
             exceptions: ExceptionQueue::new(parts.ports, parts.tun, parts.index),
-            state: WorkerState::with_limiter(parts.flows, parts.limiter),
+            state: WorkerState::new(parts.flows),
             ahead: Vec::with_capacity(PREFETCH_BATCH),
-            heartbeats: parts.heartbeats,
-            index: parts.index,
+            heartbeat: parts.heartbeat,
             heartbeat_timeout: parts.heartbeat_timeout,
             idle_policy: IdlePolicy::new(parts.adaptive, parts.gather),
             first: 0,
@@ -195,9 +184,7 @@ impl Worker {
         let sleep = sleep.min(MAX_SLEEP);
         let sleep = i32::try_from(sleep.as_millis()).unwrap_or(i32::MAX);
         sys::minimize_timer_slack();
-        if let Some(beat) = self.heartbeats.get(self.index) {
-            beat.bind_to_thread();
-        }
+        self.heartbeat.bind_to_thread();
         while !self.io.shared.stop.load(Ordering::Relaxed) {
             let packets = self.poll_once();
             turns = turns.wrapping_add(1);
@@ -212,7 +199,7 @@ impl Worker {
                 IdleAction::Nap(time) => sys::short_sleep(time),
                 IdleAction::Sleep => {
                     self.publish_counters();
-                    // Packets queued for a rate-limited pod or a busy device need a prompt retry.
+                    // Packets queued for a busy device need a prompt retry.
                     let sleep = if self.io.has_pending_tx() { 1 } else { sleep };
                     self.io.sleep(
                         self.memif
@@ -230,33 +217,15 @@ impl Worker {
         }
     }
 
-    /// Writes this worker's heartbeat.
-    ///
-    /// If a worker that transmits for this one is dead, handed-off packets would be lost. This
-    /// worker then reports itself dead too, so that the kernel forwards them.
-    fn write_heartbeat(&self, tick: Tick) {
-        let late = |last: Tick| {
-            u128::from(tick.0.saturating_sub(last.0)) > self.heartbeat_timeout.as_nanos()
-        };
-        let delegates_alive = self.io.tx_delegates().all(|helper| {
-            self.heartbeats
-                .get(helper)
-                .is_some_and(|b| !late(b.last_run()))
-        });
-        if let Some(beat) = self.heartbeats.get(self.index) {
-            beat.record(tick, delegates_alive);
-        }
-    }
-
     /// Runs one iteration over all queues. Returns the number of packets received. Messages and
     /// hand-offs count as a whole batch.
     fn poll_once(&mut self) -> usize {
         let tick = sys::now();
-        self.write_heartbeat(tick);
+        self.heartbeat.record(tick);
         self.io.begin(tick);
         self.io.shared.counters.turns.add(1);
         let mut worked = self.handle_messages(tick);
-        self.refresh_rates();
+        self.refresh_limits();
         let from_memif = self.serve_memif(tick);
         worked |= self.io.receive_handoffs();
         let mut packets = if worked { BATCH } else { from_memif };
@@ -283,45 +252,28 @@ impl Worker {
         }
     }
 
-    /// Reloads the pods' ingress rate limits if the FIB has changed.
-    fn refresh_rates(&mut self) {
+    /// Reloads the pods' ingress limits if the FIB has changed.
+    fn refresh_limits(&mut self) {
         let table = self.reader.load();
         if table.epoch() != self.epoch {
             self.epoch = table.epoch();
-            self.io.set_rates(&table);
-        }
-    }
-
-    /// Tells the eBPF programs to start a new accounting round, which resets each interface's quota
-    /// of queued packets. This happens only after the worker has received every packet that was
-    /// queued at the start of the current round (`router/bpf/workers/upcall.h`).
-    #[inline]
-    fn advance_round(&mut self, link: usize) {
-        let (upcall, underlay) = (self.io.is_upcall(link), self.io.is_underlay(link));
-        if (upcall || underlay)
-            && self.io.try_advance_round(link)
-            && let Some(beat) = self.heartbeats.get(self.index)
-        {
-            if upcall {
-                beat.begin_upcall_round();
-            } else {
-                beat.begin_underlay_round();
-            }
+            self.io.load_limits(&table);
         }
     }
 
     /// Receives a batch from one queue, forwards it, and refills the queue. Returns its size.
     fn serve(&mut self, link: usize, queue: usize, tick: Tick) -> usize {
         self.io.reap_completions(link, queue);
-        if queue == 0 {
-            self.advance_round(link);
+        // A new round resets each interface's quota of queued packets
+        // (`router/bpf/workers/upcall.h`).
+        if self.io.is_upcall(link) && self.io.try_advance_round(link) {
+            self.heartbeat.begin_upcall_round();
         }
         if !self.io.has_received(link, queue) {
             // With many pods most queues are idle, so skip loading the FIB for them.
             let none = BatchSummary {
                 any: false,
                 drained: true,
-                limited: false,
             };
             self.io.refill(link, queue, none);
             return 0;
@@ -333,23 +285,13 @@ impl Worker {
         let mut received = 0usize;
         let mut exceptions = 0usize;
         let mut drained = false;
-        let limit = self.io.port(link).and_then(|id| {
-            let port = table.port(id)?;
-            Some((id, port.limits.from_pod?, port.mtu))
-        });
         // The batch ends early after too many exceptions, which leaves slots for other queues.
         let underlay = self.io.is_underlay(link);
         let mut batch_size = BATCH;
         while received < batch_size && exceptions < MAX_EXCEPTIONS {
-            // A rate-limited pod's excess packets wait in the RX ring. The kernel drops any
-            // overflow.
-            let most = match limit {
-                Some((port, rate, mtu)) if self.io.is_throttled(port, &rate, mtu) => break,
-                Some(_) => 1,
-                None => PREFETCH_BATCH
-                    .min(batch_size.saturating_sub(received))
-                    .min(MAX_EXCEPTIONS.saturating_sub(exceptions)),
-            };
+            let most = PREFETCH_BATCH
+                .min(batch_size.saturating_sub(received))
+                .min(MAX_EXCEPTIONS.saturating_sub(exceptions));
             let mut batch = BatchContext {
                 io: &mut self.io,
                 exceptions: &mut self.exceptions,
@@ -376,7 +318,6 @@ impl Worker {
         let taken = BatchSummary {
             any: received > 0,
             drained,
-            limited: limit.is_some(),
         };
         self.io.refill(link, queue, taken);
         received
@@ -398,21 +339,10 @@ impl Worker {
                     previous.map_or(WorkerReply::Added, WorkerReply::Removed)
                 }
                 WorkerRequest::Remove(port) => {
-                    // Workers that hand off to this one have already removed the port, so send
-                    // their last packets.
+                    // Send the last packets that other workers have handed off for the port.
                     self.io.receive_handoffs();
                     self.drain(port, tick);
                     WorkerReply::Removed(self.io.remove(port))
-                }
-                WorkerRequest::ReplaceUmem(upcall, area, frames) => {
-                    let port = upcall.port;
-                    self.drain(port, tick);
-                    let previous = self.io.remove(port);
-                    self.io.replace_umem(area, frames);
-                    self.io.add(upcall);
-                    // Fills the new socket's ring before the first packet is steered to it.
-                    self.drain(port, tick);
-                    WorkerReply::Removed(previous)
                 }
                 WorkerRequest::Reclaim(port) => {
                     self.io.reclaim(port);
@@ -435,7 +365,6 @@ impl Worker {
     /// steers the pods' traffic to the kernel, and many of the pods' queued packets must leave
     /// through the underlay.
     fn drain(&mut self, port: PortId, tick: Tick) {
-        self.io.suspend_limits(true);
         for link in 0..self.io.link_count() {
             let own = [self.io.link_index(port), self.io.io_link_index(port)];
             if port == PortId::UNDERLAY || own.contains(&Some(link)) {
@@ -445,7 +374,6 @@ impl Worker {
         // Deferred packets still occupy frames tagged with this port.
         self.process_exceptions(tick);
         self.io.flush();
-        self.io.suspend_limits(false);
     }
 
     fn drain_link(&mut self, link: usize, tick: Tick) {

@@ -11,7 +11,6 @@ use socket2::{Domain, Socket, Type};
 
 use super::ring::XskRing;
 use super::{RingSizes, get_option, set_option};
-use crate::frame::{MULTI_BUFFER_MTU, SINGLE_BUFFER_MTU};
 
 /// A bound AF_XDP socket and its mapped rings.
 pub(super) struct BoundXsk {
@@ -110,13 +109,4 @@ pub(crate) fn has_multi_buffer() -> bool {
         bound.is_err_and(|e| e.raw_os_error() == Some(libc::ENODEV))
     });
     *SUPPORTED
-}
-
-/// Returns the largest MTU of an interface with AF_XDP sockets, on this kernel.
-pub fn max_mtu() -> u32 {
-    if has_multi_buffer() {
-        MULTI_BUFFER_MTU
-    } else {
-        SINGLE_BUFFER_MTU
-    }
 }

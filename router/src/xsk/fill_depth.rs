@@ -23,23 +23,14 @@ pub const UPCALL_FRAMES: usize = 2 * MAX_DEPTH as usize + TX_RESERVE;
 /// The number of UMEM frames in each worker's loan pool. A receive queue borrows from this pool
 /// when it needs more frames than its guaranteed share.
 const LOAN_POOL: u32 = 8192;
-/// Number of frames per worker that are split equally among the pod ports. Each port's share stays
-/// between `MIN_PORT_SHARE` and `MAX_SHARE`. Shares shrink as the number of ports grows, because
-/// each frame also costs the kernel 128 bytes per socket (`xp_create_and_assign_umem`,
-/// net/xdp/xsk_buff_pool.c).
-const TOTAL_POD_SHARES: usize = 65_536;
-/// Maximum number of frames guaranteed to one port. This is enough for a burst of 1,024 packets,
-/// even if the fill ring already lacks `REFILL_THRESHOLD` frames.
-const MAX_SHARE: u32 = 1024 + REFILL_THRESHOLD;
-/// Minimum number of frames guaranteed to one port. Zero-copy mode halves every share.
-const MIN_PORT_SHARE: u32 = 128;
+/// The number of frames for a worker that also has sockets on the underlay. Those and the upcall
+/// veth's socket each have a full fill ring, beside the loan pool and the reserve.
+pub const UNDERLAY_FRAMES: usize = (2 * MAX_DEPTH + LOAN_POOL) as usize + TX_RESERVE;
 /// Minimum number of frames guaranteed to one queue, even on an interface with many queues.
 const MIN_QUEUE_SHARE: u32 = 16;
-/// Target number of frames for a queue that is rate-limited or standing (never emptied by its
-/// worker). This depth absorbs scheduling jitter. More frames would add latency but no throughput.
+/// Target number of frames for a standing queue, which its worker never empties. This depth absorbs
+/// scheduling jitter. More frames would add latency but no throughput.
 const STANDING_DEPTH: u32 = 512;
-/// The underlay interface is guaranteed this many times as many frames as one pod.
-const UNDERLAY_SHARES: u32 = 8;
 /// Number of frames that a fill ring must lack before it is refilled. Adding fewer frames does not
 /// justify writing to a cache line that is shared with the kernel.
 const REFILL_THRESHOLD: u32 = 32;
@@ -70,32 +61,6 @@ const FAST_GAP_NS: u64 = 10_000;
 const SHALLOW_DEPTH: u32 = 128;
 /// Nanoseconds without packets after which a queue counts as idle.
 const IDLE_NS: u64 = 50_000_000;
-
-/// Returns the number of frames that a worker guarantees to each of `pods` pod ports.
-#[must_use]
-pub fn pod_share(pods: usize) -> u32 {
-    let each = TOTAL_POD_SHARES
-        .checked_div(pods)
-        .unwrap_or(TOTAL_POD_SHARES);
-    u32::try_from(each)
-        .unwrap_or(MAX_SHARE)
-        .clamp(MIN_PORT_SHARE, MAX_SHARE)
-}
-
-/// Returns the number of UMEM frames that a worker needs for `pods` pod ports and the underlay.
-#[must_use]
-pub fn frames_per_worker(pods: usize) -> usize {
-    frames_for_shares(pods, pod_share(pods))
-}
-
-/// Like [`frames_per_worker`], but with `share` frames for each pod.
-pub(crate) fn frames_for_shares(pods: usize, share: u32) -> usize {
-    let underlay = FillDepth::new(true, share, 1).guaranteed;
-    TX_RESERVE
-        .saturating_add(LOAN_POOL as usize)
-        .saturating_add(underlay as usize)
-        .saturating_add(pods.saturating_mul(share as usize))
-}
 
 /// The number of a worker's frames that are still available for queues to borrow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,9 +98,6 @@ pub struct QueueSnapshot {
     pub now: u64,
     /// Whether the worker emptied the RX ring.
     pub drained: bool,
-    /// Whether the pod has an egress rate limit. `None` means that the limit was not looked up,
-    /// because the batch was empty.
-    pub limited: Option<bool>,
     /// Frames in the fill ring.
     pub filled: u32,
     /// Frames in the fill ring, plus those that hold packets waiting in the RX ring.
@@ -161,8 +123,6 @@ pub struct FillDepth {
     packets: u64,
     /// The time at which packets last arrived, in nanoseconds.
     busy_at: u64,
-    /// Whether the pod had an egress rate limit when last checked.
-    limited: bool,
     /// Number of times that the worker has polled the queue since it was last empty.
     /// `standing_since` is the time of the first of these polls.
     standing: u32,
@@ -175,15 +135,10 @@ pub struct FillDepth {
 }
 
 impl FillDepth {
-    /// Creates the fill ring depth controller for one queue. `queues` is the number of queues that
-    /// the worker owns on the same port. `share` is the number of frames guaranteed to a pod, from
-    /// [`pod_share`].
+    /// Creates the controller of one of `queues` queues, which are guaranteed `frames` together.
     #[must_use]
-    pub fn new(underlay: bool, share: u32, queues: usize) -> Self {
-        let shares = if underlay { UNDERLAY_SHARES } else { 1 };
-        let queues = u32::try_from(queues).unwrap_or(u32::MAX);
-        let all = share.saturating_mul(shares).min(MAX_DEPTH);
-        let each = all.checked_div(queues);
+    pub fn new(frames: u32, queues: usize) -> Self {
+        let each = frames.checked_div(u32::try_from(queues).unwrap_or(u32::MAX));
         let own = each.unwrap_or(0).clamp(MIN_QUEUE_SHARE, MAX_DEPTH);
         Self {
             guaranteed: own,
@@ -193,7 +148,6 @@ impl FillDepth {
             peak_used: 0,
             packets: 0,
             busy_at: 0,
-            limited: false,
             standing: 0,
             standing_since: 0,
             no_growth_until: 0,
@@ -262,11 +216,6 @@ impl FillDepth {
             return;
         }
         let now = visit.now;
-        self.limited = visit.limited.unwrap_or(self.limited);
-        if self.limited {
-            self.target = STANDING_DEPTH;
-            return;
-        }
         let used = self.last_filled.saturating_sub(visit.filled);
         self.peak_used = self.peak_used.max(used);
         self.packets = self.packets.saturating_add(u64::from(used));
@@ -331,7 +280,7 @@ impl FillDepth {
 mod tests {
     use super::*;
 
-    const OWN: u32 = MIN_PORT_SHARE;
+    const OWN: u32 = 128;
     const TURN: u64 = 50_000;
 
     /// A simulated receive queue and its worker. A packet is lost if the queue has no free frame
@@ -349,7 +298,7 @@ mod tests {
         }
 
         fn with_share(share: u32) -> Self {
-            let depth = FillDepth::new(false, share, 1);
+            let depth = FillDepth::new(share, 1);
             let (filled, waiting, lost) = (0, 0, 0);
             Self {
                 depth,
@@ -367,7 +316,6 @@ mod tests {
             let visit = QueueSnapshot {
                 now,
                 drained: self.waiting < taken,
-                limited: Some(false),
                 filled: self.filled,
                 receiving: self.filled + self.waiting - taken.min(self.waiting),
             };
@@ -398,10 +346,8 @@ mod tests {
 
     #[test]
     fn a_first_burst_is_not_lost() {
-        let (pods, mut loans) = (110, LoanBudget::new());
-        let mut queues: Vec<_> = (0..pods)
-            .map(|_| SimulatedQueue::with_share(pod_share(pods)))
-            .collect();
+        let mut loans = LoanBudget::new();
+        let mut queues: Vec<_> = (0..110).map(|_| SimulatedQueue::with_share(640)).collect();
         for queue in &mut queues {
             queue.turn(1, 0, 64, &mut loans);
             // Repeat a trickle of single packets followed by a burst.
@@ -414,19 +360,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_each_port_has_its_share() {
-        let bytes = |pods| frames_per_worker(pods) * 2048;
-        assert!(bytes(110) <= 160_000_000 && bytes(16) <= 64_000_000);
-        for pods in [0, 1, 16, 110, 124, 512, 1024, 100_000] {
-            let own = pod_share(pods) as usize;
-            assert!((128..=1056).contains(&own), "{own}");
-            assert!(frames_per_worker(pods) >= TX_RESERVE + LOAN_POOL as usize + (pods + 1) * own);
-        }
-    }
-
-    #[test]
     fn steady_traffic_uses_few_frames_until_idle() {
-        let (mut queue, mut loans) = (SimulatedQueue::with_share(MAX_SHARE), LoanBudget::new());
+        let (mut queue, mut loans) = (
+            SimulatedQueue::with_share(1024 + REFILL_THRESHOLD),
+            LoanBudget::new(),
+        );
         let mut now = 1;
         queue.turn(now, 0, 64, &mut loans);
         for _ in 0..200_000 {

@@ -18,12 +18,9 @@ use std::ptr;
 pub(crate) use self::arena::PACKET_OFFSET;
 pub use self::arena::{FrameArena, FrameId, UmemPacket};
 pub(crate) use self::bind::has_multi_buffer;
-pub use self::bind::max_mtu;
 use self::bind::{BoundXsk, UmemSource};
-pub(crate) use self::fill_depth::frames_for_shares;
 pub use self::fill_depth::{
-    FillDepth, LoanBudget, MAX_DEPTH, QueueSnapshot, TX_RESERVE, UPCALL_FRAMES, frames_per_worker,
-    pod_share,
+    FillDepth, LoanBudget, MAX_DEPTH, QueueSnapshot, TX_RESERVE, UNDERLAY_FRAMES, UPCALL_FRAMES,
 };
 use self::ring::XskRing;
 pub use self::umem::Umem;

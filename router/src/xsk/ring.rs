@@ -124,23 +124,10 @@ impl<T: Copy> XskRing<T> {
         self.local_index = self.local_index.wrapping_add(1);
     }
 
+    /// Makes the written entries visible to the kernel.
     #[inline]
     pub(super) fn publish(&mut self) {
-        self.publish_to(self.local_index);
-    }
-
-    /// Makes the entries before `index` visible to the kernel.
-    #[inline]
-    pub(super) fn publish_to(&mut self, index: u32) {
-        self.producer().store(index, Ordering::Release);
-    }
-
-    /// Returns the ring entry at `index`. The entry must already be written, but not yet published
-    /// to the kernel.
-    #[inline]
-    pub(super) fn read_unpublished(&self, index: u32) -> T {
-        // SAFETY: an unpublished entry is initialised, and the kernel does not access it.
-        unsafe { self.slot(index).read() }
+        self.producer().store(self.local_index, Ordering::Release);
     }
 
     /// Returns whether the kernel has produced an entry that we have not consumed.

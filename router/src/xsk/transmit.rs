@@ -50,47 +50,15 @@ impl Xsk {
         self.kick() || (self.options.zero_copy && any_new)
     }
 
-    /// Calls `admit` with the length of each queued packet, and sends packets until `admit` returns
-    /// `false`. The remaining packets stay queued. Returns whether any packet was admitted.
-    pub(crate) fn flush_admitted(&mut self, mut admit: impl FnMut(usize) -> bool) -> bool {
-        let before = self.unpublished_from;
-        while let Some((bytes, end)) = self.next_unpublished()
-            && admit(bytes)
-        {
-            self.unpublished_from = end;
-        }
-        let admitted = self.unpublished_from != before;
-        // Also retry the packets that an earlier kick left unsent.
-        if admitted || self.stuck_at.is_some() {
-            self.kick();
-        }
-        admitted
-    }
-
-    /// Returns the length of the first unpublished packet, and the ring index that follows it.
-    fn next_unpublished(&self) -> Option<(usize, u32)> {
-        let (mut bytes, mut index) = (0, self.unpublished_from);
-        while index != self.tx.local_index {
-            let desc = self.tx.read_unpublished(index);
-            bytes += desc.len as usize;
-            index = index.wrapping_add(1);
-            if desc.options & libc::XDP_PKT_CONTD == 0 {
-                return Some((bytes, index));
-            }
-        }
-        None
-    }
-
     /// Returns whether the TX ring has packets that are not yet published to the kernel.
     pub const fn has_unpublished(&self) -> bool {
         self.unpublished_from != self.tx.local_index
     }
 
-    /// Publishes the TX descriptors before `unpublished_from` to the kernel, and calls `sendto`
-    /// until the kernel has sent those packets or stops making progress. Returns whether all of
-    /// those packets were sent.
+    /// Publishes the TX descriptors to the kernel, and calls `sendto` until the kernel has sent
+    /// them or stops making progress. Returns whether all were sent.
     fn kick(&mut self) -> bool {
-        self.tx.publish_to(self.unpublished_from);
+        self.tx.publish();
         self.tx.queued();
         let most_calls = if self.options.zero_copy {
             // The call only schedules the driver's NAPI poll.

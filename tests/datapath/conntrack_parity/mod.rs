@@ -248,12 +248,6 @@ fn exchanges_complete_with_af_xdp_mode() {
 }
 
 #[test]
-fn exchanges_complete_with_xsk_attachments() {
-    let [_, workers] = compare_and_count(TestAttachMode::Xdp);
-    assert!(workers > 200, "{workers}");
-}
-
-#[test]
 fn exchanges_complete_without_the_fast_path() {
     let [fast_path, workers] = compare_and_count(TestAttachMode::Tc);
     assert!(fast_path == 0 && workers > 200, "{fast_path}, {workers}");

@@ -33,7 +33,6 @@ const ETHERNET: usize = 14;
 pub(crate) struct FuzzNode {
     own: IpAddr,
     pub(crate) trial: BpfTestRunner,
-    agentless: bool,
     pub(crate) reader: FibReader,
     _publisher: FibPublisher,
 }
@@ -83,7 +82,6 @@ impl FuzzNode {
         Self {
             own,
             trial,
-            agentless,
             reader: readers.reader(),
             _publisher: publisher,
         }
@@ -254,28 +252,6 @@ impl FastPathChecker {
     }
 }
 
-/// Returns whether a forwarded frame has a TCP or UDP checksum that is neither right nor unfinished.
-/// XDP must not hand such a packet to GRO.
-fn has_damaged_payload(verdict: &TestRunVerdict) -> bool {
-    use viaduct_encap::checksum::{fold, pseudo_header, sum};
-    let TestRunVerdict::Forwarded(_, frame) = verdict else {
-        return false;
-    };
-    let (ip, kind) = (
-        &frame[ETHERNET..],
-        u16::from_be_bytes([frame[12], frame[13]]),
-    );
-    let packet = viaduct_encap::IpPacket::parse(ip, kind).expect("a forwarded packet");
-    let l4 = &ip[packet.l4_offset..packet.len];
-    let field = match packet.protocol {
-        6 => &l4[16..18],
-        17 if l4[6..8] != [0, 0] => &l4[6..8],
-        _ => return false,
-    };
-    let pseudo = pseudo_header(packet.src, packet.dst, packet.protocol, l4.len());
-    field != fold(pseudo).to_be_bytes() && fold(pseudo + sum(l4)) != 0xffff
-}
-
 pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
     let program = match ingress {
         PORT => TestProgram::Pod,
@@ -287,17 +263,6 @@ pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRu
         assert!(wire.len() < ETHERNET + 40, "{} bytes", wire.len());
         TestRunVerdict::Passed
     });
-    if program == TestProgram::Underlay && wire.len() >= ETHERNET {
-        let in_xdp = node.trial.run_frame(TestProgram::UnderlayXdp, wire);
-        let in_xdp = in_xdp.expect("the kernel runs it");
-        // Without an agent, XDP passes everything on to the tc program.
-        let same = if node.agentless || has_damaged_payload(&tried) {
-            &TestRunVerdict::Passed
-        } else {
-            &tried
-        };
-        assert_eq!(&in_xdp, same, "in XDP, and in tc");
-    }
     let explained = explain(&node.reader.load(), ingress, wire);
     // This setup has no kernel VXLAN device, and the FIB does not know the local VTEP address.
     let carried =

@@ -12,7 +12,7 @@ use anyhow::{Context, anyhow};
 use viaduct_router::Frame;
 use viaduct_router::xsk::{
     FillDepth, FrameArena, FrameId, LoanBudget, MAX_DEPTH, QueueSnapshot, RingSizes, TX_RESERVE,
-    Umem, UmemPacket, Xsk, frames_per_worker, pod_share,
+    UNDERLAY_FRAMES, Umem, UmemPacket, Xsk,
 };
 
 use super::programs::{BenchPrograms, UNDERLAY_SLOT, XDP, interface_slots, lookup_ifindex};
@@ -25,6 +25,7 @@ use crate::testbed::{self, BenchTestbed, GATEWAY_MAC, MAX_PODS, TestbedPod};
 const FRAME_SIZE: u32 = 2048;
 const UNDERLAY_RING: u32 = 2048;
 const POD_RING: u32 = 512;
+const POD_FRAMES: u32 = 640;
 const BATCH: usize = 64;
 const SPREAD_BATCH: usize = 512;
 const PER_CALL: usize = 8;
@@ -49,8 +50,7 @@ pub(crate) struct BareXsk {
 
 impl BareXsk {
     pub(crate) fn start(bed: &BenchTestbed, setup: &SystemSetup) -> anyhow::Result<Self> {
-        let pods = usize::try_from(MAX_PODS)?;
-        let frames = u32::try_from(frames_per_worker(pods))?;
+        let frames = u32::try_from(UNDERLAY_FRAMES)? + MAX_PODS * POD_FRAMES;
         // The UMEM's socket resolves interfaces in the namespace where it was created, so use the
         // node's.
         let (area, free) = bed
@@ -74,7 +74,7 @@ impl BareXsk {
             programs.attach("to_socket", &interface, &bed.node())?;
             links.push(BareLink {
                 socket,
-                depth: FillDepth::new(underlay, pod_share(pods), 1),
+                depth: FillDepth::new(if underlay { MAX_DEPTH } else { POD_FRAMES }, 1),
             });
         }
         let macs = bed.shape.pods().map(delivery_macs).collect();
@@ -265,7 +265,6 @@ impl BareForwarder {
         let visit = QueueSnapshot {
             now: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
             drained,
-            limited: None,
             filled: socket.filled(),
             receiving: socket.receiving(),
         };

@@ -57,8 +57,6 @@ pub(crate) enum SystemKind {
     ViaductPolicy,
     /// Viaduct in AF_XDP mode with DNAT for a ClusterIP, at the base points of encap only
     ViaductService,
-    /// Viaduct with `underlay.hook = "xdp"` and `ebpf.pods = "xsk"`
-    ViaductSockets,
     /// Viaduct with a configuration from `--variant`
     #[value(skip)]
     Variant(&'static ConfigVariant),
@@ -92,7 +90,6 @@ impl SystemKind {
             Self::ViaductBusy => "viaduct-busy",
             Self::ViaductPolicy => "viaduct-policy",
             Self::ViaductService => "viaduct-service",
-            Self::ViaductSockets => "viaduct-sockets",
             Self::Variant(variant) => &variant.name,
         }
     }
@@ -110,10 +107,7 @@ impl SystemKind {
 
     /// Returns whether the system always has native XDP programs on the node's veths.
     const fn has_native_xdp(self) -> bool {
-        matches!(
-            self,
-            Self::Ovs | Self::Bare | Self::Xdp | Self::ViaductSockets
-        )
+        matches!(self, Self::Ovs | Self::Bare | Self::Xdp)
     }
 
     /// Returns the number of dedicated forwarding threads, or `None` if the system forwards in
@@ -133,8 +127,7 @@ impl SystemKind {
             | Self::ViaductXsk
             | Self::ViaductBusy
             | Self::ViaductPolicy
-            | Self::ViaductService
-            | Self::ViaductSockets => Some(1),
+            | Self::ViaductService => Some(1),
         }
     }
 }
@@ -182,8 +175,6 @@ pub(crate) trait BenchSystem {
 
 /// The agent configuration for AF_XDP mode.
 const XSK_TOML: &str = "af_xdp.enabled = true";
-/// The agent configuration that attaches every interface by AF_XDP sockets alone.
-const SOCKETS_TOML: &str = "underlay.hook = \"xdp\"\nebpf.pods = \"xsk\"";
 /// The agent configuration for busy polling, applied on top of [`XSK_TOML`].
 const BUSY_POLLING_TOML: &str = "workers.polling = \"busy\"";
 
@@ -216,7 +207,6 @@ pub(crate) fn start(
         SystemKind::ViaductBusy => Box::new(viaduct(&[XSK_TOML, BUSY_POLLING_TOML])?),
         SystemKind::ViaductPolicy => Box::new(with_object(manifests::policy())?),
         SystemKind::ViaductService => Box::new(with_object(manifests::service())?),
-        SystemKind::ViaductSockets => Box::new(viaduct(&[SOCKETS_TOML])?),
         SystemKind::Variant(variant) => Box::new(viaduct(&[&variant.toml])?),
     })
 }

@@ -43,7 +43,7 @@ use self::keyed_lock::KeyedLock;
 use self::naming::{alias, container_endpoint, derive_mac, network_index};
 pub(crate) use self::resize::resize_containers;
 use self::unused::PluginUse;
-use crate::datapath::options::{encryption_overhead, needs_xdp_sockets};
+use crate::datapath::options::{big_tcp_obstacle, encryption_overhead};
 use crate::datapath::shared_router::SharedRouter;
 use crate::orchestrator::{
     ChangeRequest, ContainerRequest, OrchestratorHandle, StateSnapshot, is_interface_gone,
@@ -152,11 +152,11 @@ impl CniHandler {
             alias: alias(config, request, &id),
             host_mac: derive_mac(&id, "host"),
             name: id.interface.clone(),
-            mtu: self.mtu(config, request, &endpoint).await?,
+            mtu: self.mtu(config, request).await?,
             queues: Some(config.af_xdp.pod_queues).filter(|it| *it > 1),
-            // AF_XDP sockets receive only segments.
-            offload_limit: if config.underlay.big_tcp && !needs_xdp_sockets(config, &endpoint) {
-                big_tcp::offload_limit(&self.status.get(), config.af_xdp.enabled).await
+            offload_limit: if config.underlay.big_tcp {
+                big_tcp::offload_limit(&self.status.get(), big_tcp_obstacle(config, &endpoint))
+                    .await
             } else {
                 None
             },
@@ -297,12 +297,7 @@ impl CniHandler {
 
     /// Returns the MTU for a container's interface. This is the MTU in `request` if it has one, and
     /// otherwise the largest MTU that the overlay supports.
-    async fn mtu(
-        &self,
-        config: &Config,
-        request: &AddRequest,
-        pod: &viaduct_config::Endpoint,
-    ) -> Result<u32, CniError> {
+    async fn mtu(&self, config: &Config, request: &AddRequest) -> Result<u32, CniError> {
         let later = |error: String| CniError::new(code::TRY_AGAIN_LATER, error);
         let status = self.status.get();
         let name = &status.underlay_interface;
@@ -312,10 +307,7 @@ impl CniHandler {
         let own = status.underlay_addresses.first().copied();
         let own = own.ok_or_else(|| later(format!("the underlay {name} has no address yet")))?;
         let vxlan_mtu = underlay.mtu.saturating_sub(encryption_overhead(config));
-        let mut max_mtu = u32::from(overlay_mtu(vxlan_mtu, own));
-        if needs_xdp_sockets(config, pod) {
-            max_mtu = max_mtu.min(viaduct_router::max_mtu());
-        }
+        let max_mtu = u32::from(overlay_mtu(vxlan_mtu, own));
         match request.mtu {
             Some(mtu) if mtu > max_mtu => {
                 let text = format!("`mtu` is {mtu}, but the overlay supports at most {max_mtu}");

@@ -14,9 +14,7 @@ use viaduct_reconciler::{
     AgentOptions, EncryptingInterface, EncryptionOptions, FallbackOptions, InterfaceBinding,
     NetnsId, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
-use viaduct_router::{AttachHook, KernelWireguard, RouterOptions, TcRole};
-
-use crate::process::capabilities::{self, SYS_ADMIN};
+use viaduct_router::{AttachHook, KernelWireguard, RouterOptions};
 
 /// Identifies this thread's network namespace and the current boot. Before Linux 5.14 there are no
 /// netns cookies, so all namespaces compare equal.
@@ -57,12 +55,10 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         pins: config.runtime.pin_directory(&config.node.name),
         underlay,
         not_xdp,
-        af_xdp: config.af_xdp.enabled,
+        af_xdp: config.af_xdp.enabled || config.hooks.pods == Some(Hook::Xdp),
         memif_budget: config.memif.budget(),
         lacks_fallback: !config.slow_path.enabled || config.networks.len() > 1,
-        preallocate: hook(config.hooks.pods) == AttachHook::Xdp
-            || ports(config).iter().any(|it| it.sockets),
-        tc: tc_role(config),
+        fast_path: config.hooks.settled,
         clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,
         fast_node_ports: config.fast_node_ports,
@@ -73,32 +69,23 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
     }
 }
 
-/// Converts a configured eBPF attachment point. The default is tc.
-fn hook(configured: Option<Hook>) -> AttachHook {
-    match configured {
-        Some(Hook::Xdp) => AttachHook::Xdp,
-        Some(Hook::Tc) | None => AttachHook::Tc,
-    }
-}
-
 /// Returns the underlay's hook. If that is tc although XDP was wanted, also returns the reason.
 fn underlay_hook(config: &Config) -> (AttachHook, Option<&'static str>) {
-    let may_use_tc = || capabilities::effective() & (1 << SYS_ADMIN) != 0;
-    choose_underlay_hook(config, may_use_tc, viaduct_router::xdp_obstacle)
+    choose_underlay_hook(config, viaduct_router::xdp_obstacle)
 }
 
-/// Decides for [`underlay_hook`]. It queries the host only through the two functions.
+/// Decides for [`underlay_hook`]. It queries the host only through `xdp_obstacle`.
 fn choose_underlay_hook(
     config: &Config,
-    may_use_tc: impl Fn() -> bool,
     xdp_obstacle: impl Fn(&str) -> Option<&'static str>,
 ) -> (AttachHook, Option<&'static str>) {
     let underlay = &config.underlay;
     let obstacle = match underlay.hook {
-        Some(Hook::Xdp) if underlay.xdp == XdpMode::Generic || !may_use_tc() => None,
         None | Some(Hook::Tc) if !config.af_xdp.enabled => return (AttachHook::Tc, None),
         Some(Hook::Tc) => Some("underlay.hook selects tc"),
+        _ if !config.hooks.settled => Some("the fast path is off"),
         _ if config.encryption.is_some() => Some("AF_XDP sockets would bypass encryption"),
+        _ if underlay.xdp == XdpMode::Generic => None,
         _ => xdp_obstacle(&underlay.interface),
     };
     (
@@ -107,29 +94,29 @@ fn choose_underlay_hook(
     )
 }
 
-/// Returns the role of the tc programs under this configuration.
-pub(crate) fn tc_role(config: &Config) -> TcRole {
-    let hooks = [underlay_hook(config).0, hook(config.hooks.pods)];
-    match config.hooks.settled {
-        _ if !config.af_xdp.enabled && !hooks.contains(&AttachHook::Tc) => TcRole::Disabled,
-        true => TcRole::FastPath,
-        false => TcRole::UpcallOnly,
-    }
+/// Returns whether the configuration gives a pod AF_XDP sockets.
+fn wants_af_xdp(config: &Config, pod: &Endpoint) -> bool {
+    let hook = pod.attach.or(config.hooks.pods);
+    hook.map_or(config.af_xdp.enabled, |it| it == Hook::Xdp)
 }
 
-/// Returns whether a pod gets AF_XDP sockets in place of the fast path. The workers need that to
-/// enforce a bandwidth limit.
-pub(crate) fn needs_xdp_sockets(config: &Config, pod: &Endpoint) -> bool {
-    (pod.has_limit() && !pod.is_shaped(config.slow_path.enabled))
-        || (!config.af_xdp.enabled && pod.attach.or(config.hooks.pods) == Some(Hook::Xdp))
+/// Returns why a pod's packets must stay within 64 kB, if they must.
+pub(crate) fn big_tcp_obstacle(config: &Config, pod: &Endpoint) -> Option<&'static str> {
+    if wants_af_xdp(config, pod) || config.af_xdp.enabled || config.underlay.hook == Some(Hook::Xdp)
+    {
+        Some("generic XDP would linearise each large packet in AF_XDP mode")
+    } else if pod.has_limit() && !pod.has_fallback(config.slow_path.enabled) {
+        Some("the workers forward its packets, because of its bandwidth limit")
+    } else {
+        None
+    }
 }
 
 /// Adds the attachment options to a pod's endpoint.
 pub(crate) fn port_options(pod: &Endpoint, config: &Config) -> PortOptions {
     PortOptions {
         endpoint: pod.clone(),
-        sockets: needs_xdp_sockets(config, pod),
-        af_xdp: config.af_xdp.enabled && pod.attach.or(config.hooks.pods) != Some(Hook::Tc),
+        af_xdp: wants_af_xdp(config, pod),
         container: false,
         host_ports: Vec::new(),
         granted_sources: Vec::new(),
@@ -216,7 +203,6 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             fixed,
             preferred: config.underlay.node_ips.iter().copied().collect(),
             addresses: fixed,
-            sockets: !config.af_xdp.enabled && underlay_hook(config).0 == AttachHook::Xdp,
             encryption: config.encryption.as_ref().map(|it| EncryptionOptions {
                 port: it.port,
                 standby_port: Some(it.kernel_port())
@@ -232,7 +218,6 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
         routes: Arc::new(config.routes.iter().map(route_options).collect()),
         peers: peers(config),
         gossip_port: config.gossip.as_ref().map(|gossip| gossip.port),
-        max_mtu: viaduct_router::max_mtu(),
         keep_ports: config.slow_path.on_exit != OnExit::Remove,
         fallback: config.slow_path.enabled.then(|| FallbackOptions {
             node: config.node.name.clone(),
@@ -268,14 +253,21 @@ mod tests {
         const RX_VLAN: Option<&str> = Some("rx-vlan-offload is fixed on");
         const BYPASS: Option<&str> = Some("AF_XDP sockets would bypass encryption");
         let (xdp, tc) = (AttachHook::Xdp, AttachHook::Tc);
-        for (keys, may_use_tc, obstacle, expected) in [
-            ("", true, RX_VLAN, (tc, None)),
-            (SWITCH, true, None, (xdp, None)),
-            (SWITCH, true, RX_VLAN, (tc, RX_VLAN)),
-            (ENCRYPTED, true, None, (tc, BYPASS)),
-            ("hook = 'xdp'", true, RX_VLAN, (tc, RX_VLAN)),
-            ("hook = 'xdp'", false, RX_VLAN, (xdp, None)),
-            ("xdp = 'generic'", true, RX_VLAN, (xdp, None)),
+        for (keys, obstacle, expected) in [
+            ("", RX_VLAN, (tc, None)),
+            ("[ebpf]\npods = 'xsk'", None, (tc, None)),
+            (SWITCH, None, (xdp, None)),
+            (SWITCH, RX_VLAN, (tc, RX_VLAN)),
+            (ENCRYPTED, None, (tc, BYPASS)),
+            ("hook = 'xdp'", None, (xdp, None)),
+            ("hook = 'xdp'", RX_VLAN, (tc, RX_VLAN)),
+            (
+                "hook = 'xdp'\n[ebpf]\nfast_path = false",
+                None,
+                (tc, Some("the fast path is off")),
+            ),
+            ("xdp = 'generic'", RX_VLAN, (xdp, None)),
+            ("xdp = 'generic'\n[encryption]", None, (tc, BYPASS)),
         ] {
             let text = format!(
                 "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{keys}\n\
@@ -283,7 +275,7 @@ mod tests {
                  pod_prefixes = ['10.244.1.0/24']\ncluster_prefixes = ['10.244.0.0/16']\n"
             );
             let config = Config::parse(&text, "test").expect("valid");
-            let chosen = choose_underlay_hook(&config, || may_use_tc, |_| obstacle);
+            let chosen = choose_underlay_hook(&config, |_| obstacle);
             assert_eq!(chosen, expected, "{keys}");
         }
     }

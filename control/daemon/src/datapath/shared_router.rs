@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use viaduct_encap::{MacAddr, Vni};
 use viaduct_fib::{FibUpdate, PortId};
-use viaduct_ir::{Policer, PolicyTables};
+use viaduct_ir::{Policer, PolicyTables, Shaper};
 use viaduct_netlink::LinkInfo;
 use viaduct_reconciler::egress::GatewayTunnel;
 use viaduct_reconciler::{
@@ -88,8 +88,6 @@ pub(crate) struct RouterDataPlane {
     pub(crate) ports: BTreeSet<u16>,
     /// The problems that the last check found in the BPF maps.
     pub(crate) problems: Vec<String>,
-    /// Whether to warn when XDP falls back to generic mode.
-    pub(crate) expects_native: bool,
 }
 
 impl RouterDataPlane {
@@ -99,23 +97,6 @@ impl RouterDataPlane {
         change: impl FnOnce(&mut Router) -> Result<T, RouterError>,
     ) -> Result<T, DataPlaneError> {
         change(&mut self.router.lock()).map_err(DataPlaneError::new)
-    }
-
-    /// Logs the reason if an interface has a slower attachment than was expected.
-    fn warn_if_degraded(&self, attached: &AttachedInterface) {
-        if let (None, Some(why)) = (attached.mode, &attached.reason) {
-            tracing::warn!(
-                interface = attached.interface,
-                why,
-                "attached at tc instead of XDP"
-            );
-        }
-        if attached.mode == Some(XdpMode::Generic) && self.expects_native && !attached.af_xdp {
-            let interface = &attached.interface;
-            let why = attached.not_native.as_deref();
-            let why = why.unwrap_or("the previous agent's program is in generic mode");
-            tracing::warn!(interface, why, "XDP runs in generic mode, which is slower");
-        }
     }
 
     /// Returns every combination of one of the given IP addresses with the VXLAN UDP port of an
@@ -128,9 +109,17 @@ impl RouterDataPlane {
     }
 }
 
+/// Logs the reason if an interface is attached at tc although XDP was wanted.
+fn warn_if_degraded(attached: &AttachedInterface) {
+    if let Some(why) = attached.reason.as_ref().filter(|_| !attached.has_sockets()) {
+        let interface = &attached.interface;
+        tracing::warn!(interface, why, "attached at tc instead of XDP");
+    }
+}
+
 /// Describes an interface's eBPF attachment point for the log.
 fn hook_name(attached: &AttachedInterface) -> &'static str {
-    match attached.mode {
+    match attached.attachment.xdp_mode() {
         Some(XdpMode::Native) => "xdp",
         Some(XdpMode::Generic) => "xdp, generic",
         None => "tc",
@@ -159,7 +148,7 @@ impl DataPlane for RouterDataPlane {
             not_zero_copy = attached.not_zero_copy,
             "underlay attached"
         );
-        self.warn_if_degraded(&attached);
+        warn_if_degraded(&attached);
         Ok(())
     }
 
@@ -189,7 +178,6 @@ impl DataPlane for RouterDataPlane {
             granted_sources: pod.granted_sources.to_vec(),
             kernel_fallback: pod.has_fallback,
             bypasses_workers: pod.bypasses_workers,
-            sockets: pod.sockets,
             af_xdp: pod.af_xdp,
             container: pod.container,
         };
@@ -201,17 +189,12 @@ impl DataPlane for RouterDataPlane {
             zero_copy = attached.zero_copy,
             "pod interface attached"
         );
-        self.warn_if_degraded(&attached);
+        warn_if_degraded(&attached);
         Ok(())
     }
 
     fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_mac(id, mac))
-    }
-
-    fn worker_bytes(&self, id: PortId) -> [u64; 2] {
-        let totals = self.router.lock().port_totals(id);
-        [totals.tx_bytes, totals.rx_bytes]
     }
 
     fn set_bypasses_workers(&mut self, id: PortId, bypasses: bool) -> Result<(), DataPlaneError> {
@@ -247,8 +230,8 @@ impl DataPlane for RouterDataPlane {
         Some(Arc::new(RouterFlows(Arc::downgrade(&self.router.0))))
     }
 
-    fn can_offload_policy_flows(&self, sockets: bool) -> bool {
-        self.router.lock().can_offload_policy_flows(sockets)
+    fn can_offload_policy_flows(&self) -> bool {
+        self.router.lock().can_offload_connections()
     }
 
     fn set_policies(
@@ -301,6 +284,10 @@ impl DataPlane for RouterDataPlane {
         selected: &BTreeSet<u32>,
     ) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_interlocked(interfaces, selected))
+    }
+
+    fn set_shapers(&mut self, shapers: &[Shaper]) -> Result<Vec<bool>, DataPlaneError> {
+        self.write(|it| it.programs.set_shapers(shapers))
     }
 
     fn set_policers(&mut self, policers: &[Policer]) -> Result<Vec<Option<u64>>, DataPlaneError> {

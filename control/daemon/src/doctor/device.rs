@@ -33,7 +33,7 @@ pub(super) fn describe(interface: &str) -> Option<String> {
 /// workers receive packets in zero-copy mode. If zero-copy mode is not in use, the description
 /// includes the reason.
 fn describe_mode(attached: &AttachedInterface) -> String {
-    let Some(mode) = attached.mode else {
+    let Some(mode) = attached.attachment.xdp_mode() else {
         return "its eBPF program runs at tc, and workers get copies of the packets that it passes to \
              them".to_owned();
     };
@@ -41,11 +41,10 @@ fn describe_mode(attached: &AttachedInterface) -> String {
         return "its eBPF program runs at XDP, and workers get packets in zero-copy mode"
             .to_owned();
     }
-    let why = match (mode, &attached.not_native) {
-        (XdpMode::Native, _) => (attached.not_zero_copy.as_deref())
+    let why = match mode {
+        XdpMode::Native => (attached.not_zero_copy.as_deref())
             .unwrap_or("its driver has no zero-copy mode, or underlay.zero_copy is false"),
-        (XdpMode::Generic, Some(why)) => why,
-        (XdpMode::Generic, None) => "generic XDP has no zero-copy",
+        XdpMode::Generic => "generic XDP has no zero-copy",
     };
     format!("its eBPF program runs at XDP, and workers get packets in copy mode, because {why}")
 }

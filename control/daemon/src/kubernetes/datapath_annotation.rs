@@ -3,9 +3,6 @@
 use viaduct_config::Config;
 use viaduct_model::{DATAPATH_ANNOTATION, DatapathPreference, ObjectName, ObjectRef, Pod, Problem};
 use viaduct_reconciler::PortOptions;
-use viaduct_router::TcRole;
-
-use crate::datapath::options::tc_role;
 
 /// Returns whether `pod` is on this node and has the annotation.
 pub(crate) fn is_annotated(config: &Config, pod: &Pod) -> bool {
@@ -34,16 +31,8 @@ pub(crate) fn problem(
         ("the pod uses the host's network", "turn `hostNetwork` off")
     } else if port.is_some_and(|it| it.has_limit()) {
         ("the pod has a bandwidth limit", "remove the limit")
-    } else if port.is_some_and(|it| it.sockets) {
-        (
-            "the pod has the attachment \"xsk\"",
-            "set `pods` in [ebpf] and the pod's `attach` to \"tc\"",
-        )
-    } else if !matches!(tc_role(config), TcRole::FastPath) {
-        (
-            "the fast path is off",
-            "set `fast_path = true` and `pods = \"tc\"` in [ebpf]",
-        )
+    } else if !config.hooks.settled {
+        ("the fast path is off", "set `fast_path = true` in [ebpf]")
     } else {
         return None;
     };

@@ -2,38 +2,25 @@
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 use viaduct_api::finding::Finding;
-use viaduct_router::{RouterOptions, TcRole, denied_system_calls};
+use viaduct_router::{RouterOptions, denied_system_calls};
 
-use crate::process::capabilities::{self, BPF, IPC_LOCK, NET_ADMIN, NET_RAW, SYS_ADMIN};
+use crate::process::capabilities::{self, IPC_LOCK, NET_ADMIN, NET_RAW, SYS_ADMIN};
 use crate::process::memory;
 
-/// A Linux capability that the agent requires. The first field lists alternative capabilities, any
-/// one of which is sufficient. The second is the name to show to the user, and the third is the
-/// reason why the agent needs the capability.
-type RequiredCapability = (&'static [u32], &'static str, &'static str);
-
-/// The capabilities that the agent always needs.
-const NEEDED: [RequiredCapability; 3] = [
+/// The capabilities that the agent needs, each with its name and its purpose.
+const NEEDED: [(u32, &str, &str); 3] = [
     (
-        &[NET_ADMIN],
+        NET_ADMIN,
         "CAP_NET_ADMIN",
         "to attach XDP, and to create devices and routes",
     ),
-    (&[NET_RAW], "CAP_NET_RAW", "to open AF_XDP sockets"),
+    (NET_RAW, "CAP_NET_RAW", "to open AF_XDP sockets"),
     (
-        &[BPF, SYS_ADMIN],
-        "CAP_BPF (or CAP_SYS_ADMIN)",
-        "to load XDP programs",
+        SYS_ADMIN,
+        "CAP_SYS_ADMIN",
+        "to load eBPF programs, and to create the network namespace for the workers' veths",
     ),
 ];
-
-/// The additional capability that the agent needs when eBPF programs are attached at tc. The agent
-/// uses it to set up the veths that pass packets to the userspace workers.
-const NEEDED_FOR_TC: RequiredCapability = (
-    &[SYS_ADMIN],
-    "CAP_SYS_ADMIN",
-    "to create the network namespace for the workers' veths when eBPF programs attach at tc",
-);
 
 /// Reports missing capabilities, and hard resource limits that are too low.
 pub(crate) fn findings(options: &RouterOptions, pods: usize) -> Vec<Finding> {
@@ -45,9 +32,8 @@ pub(crate) fn findings(options: &RouterOptions, pods: usize) -> Vec<Finding> {
         ));
     }
     let has = capabilities::effective();
-    let for_tc = (options.tc != TcRole::Disabled).then_some(NEEDED_FOR_TC);
-    for (any, name, why) in NEEDED.into_iter().chain(for_tc) {
-        if !any.iter().any(|bit| has & (1 << bit) != 0) {
+    for (bit, name, why) in NEEDED {
+        if has & (1 << bit) == 0 {
             findings.push(Finding::error(format!(
                 "{name} is missing: it is needed {why}; run as root, or grant it"
             )));
@@ -65,8 +51,8 @@ pub(crate) fn findings(options: &RouterOptions, pods: usize) -> Vec<Finding> {
 }
 
 /// Reports the system calls that fail although the process has its capabilities.
-pub(crate) fn check_system_calls(options: &RouterOptions) -> Vec<Finding> {
-    let denied = denied_system_calls(options.tc != TcRole::Disabled).into_iter();
+pub(crate) fn check_system_calls() -> Vec<Finding> {
+    let denied = denied_system_calls().into_iter();
     let findings = denied.map(|(name, error)| {
         Finding::error(format!(
             "the system call {name} fails: {error}; check the seccomp profile, the AppArmor or \
@@ -82,7 +68,7 @@ fn check_memlock_limit(options: &RouterOptions, hard: u64) -> Option<Finding> {
         Finding::error(format!(
             "{} of packet buffers exceed the locked memory limit (RLIMIT_MEMLOCK, {}): raise the \
              hard limit (LimitMEMLOCK= of the unit, ulimit -Hl), grant CAP_IPC_LOCK, or reduce \
-             workers.count or workers.max_pods",
+             workers.count",
             megabytes(wanted),
             megabytes(hard)
         ))
@@ -142,12 +128,11 @@ mod tests {
     fn options(workers: usize, max_ports: usize) -> RouterOptions {
         RouterOptions {
             underlay: viaduct_router::AttachHook::Xdp,
-            tc: viaduct_router::TcRole::Disabled,
+            fast_path: true,
             not_xdp: None,
-            af_xdp: false,
+            af_xdp: true,
             lacks_fallback: false,
             memif_budget: None,
-            preallocate: true,
             clsact: false,
             flows: true,
             native_routing: false,
@@ -172,12 +157,12 @@ mod tests {
     #[test]
     fn insufficient_memory_and_limits_are_reported() {
         let many = options(48, 1024);
-        let finding = too_little_memory(&many, 10, 4 << 30).expect("refused");
+        let finding = too_little_memory(&many, 10, 1 << 30).expect("refused");
         assert!(
             finding.is_error() && finding.text.contains("workers.max_pods"),
             "{finding:?}"
         );
-        let much = too_little_memory(&many, 10, 20 << 30).expect("a warning");
+        let much = too_little_memory(&many, 10, 2 << 30).expect("a warning");
         assert!(!much.is_error(), "{much:?}");
         assert_eq!(too_little_memory(&options(1, 16), 10, 4 << 30), None);
         assert!(check_memlock_limit(&options(1, 16), 8 << 20).is_some());

@@ -37,7 +37,7 @@ pub(crate) fn findings(config: &Config, running: bool) -> Vec<Finding> {
     let mut findings = limits::findings(&options, pods);
     // A missing capability would fail the same calls.
     if !running && !findings.iter().any(Finding::is_error) {
-        findings.extend(limits::check_system_calls(&options));
+        findings.extend(limits::check_system_calls());
     }
     let refused = |e: viaduct_router::RouterError| Finding::error(e.to_string());
     findings.extend(options.check().err().map(refused));

@@ -6,7 +6,6 @@ pub(crate) const NET_ADMIN: u32 = 12;
 pub(crate) const NET_RAW: u32 = 13;
 pub(crate) const IPC_LOCK: u32 = 14;
 pub(crate) const SYS_ADMIN: u32 = 21;
-pub(crate) const BPF: u32 = 39;
 
 /// Returns the bit mask of the effective capabilities. If it cannot be read, assumes all, because a
 /// system call will report a missing one.

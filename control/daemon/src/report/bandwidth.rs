@@ -15,10 +15,10 @@ pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodePro
         let Some(error) = shaping.failed.get(&port.name) else {
             continue;
         };
-        let state = if view.agent.slow_path.is_some() {
+        let state = if shaping.policed.contains(&port.name) {
+            "policed instead of shaped"
+        } else if view.agent.slow_path.is_some() {
             "blocked"
-        } else if shaping.policed.contains(&port.name) {
-            "policed instead of shaped in its traffic with hosts"
         } else if let Some(error) = &shaping.block_error {
             &format!("unlimited in its traffic with hosts, which nftables cannot block ({error})")
         } else {

@@ -16,7 +16,7 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let without_sockets = view.agent.ports.iter().filter_map(|pod| {
         let attached = router
             .attached(PortId(pod.id))
-            .filter(|it| it.mode.is_none())?;
+            .filter(|it| !it.has_sockets())?;
         let (name, why) = (&pod.name, attached.reason.as_ref()?);
         Some(format!(
             "pod {name} uses the fast path instead of AF_XDP: {why}"
@@ -49,19 +49,17 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all
 }
 
-/// Returns the problem of the first unhealthy worker thread that serves the interface `port`, if
-/// there is such a worker.
+/// Returns the problem of the first unhealthy worker thread, if the interface `port` is attached.
+/// Any worker may get its flows.
 pub(super) fn port_problem(
     router: &Router,
     workers: &[WorkerHealth],
     port: PortId,
 ) -> Option<String> {
-    let attached = router.attached(port)?;
-    // With tc, any worker may get a flow.
-    let serves =
-        |it| attached.has_tc_datapath() || attached.queues_of(it, workers.len()).count() > 0;
-    let mut owners = (0..).zip(workers).filter(|it| serves(it.0));
-    owners.find_map(|(index, worker)| worker_problem(index, worker))
+    router.attached(port)?;
+    (0..)
+        .zip(workers)
+        .find_map(|(index, worker)| worker_problem(index, worker))
 }
 
 fn worker_problem(index: usize, worker: &WorkerHealth) -> Option<String> {
@@ -72,8 +70,7 @@ fn worker_problem(index: usize, worker: &WorkerHealth) -> Option<String> {
             worker.panic.as_deref().unwrap_or("without a message")
         )),
         (WorkerLiveness::Unresponsive, None) => Some(format!(
-            "worker {index} is not responding, or is waiting for another worker that is not: the \
-             kernel forwards its packets"
+            "worker {index} is not responding: the kernel forwards its packets"
         )),
         (WorkerLiveness::Unresponsive, Some(age)) => Some(format!(
             "worker {index} has not responded for {:.1} s: the kernel forwards its packets",

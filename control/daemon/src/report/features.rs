@@ -3,9 +3,6 @@
 use std::collections::BTreeMap;
 
 use viaduct_config::{Config, ForwardingMode, RoutingMode};
-use viaduct_router::TcRole;
-
-use crate::datapath::options::tc_role;
 
 /// Returns whether each optional feature is on. Those in [`crate::features`] add themselves.
 pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
@@ -14,7 +11,7 @@ pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
         ("dsr", config.forwarding == ForwardingMode::Dsr),
         ("encryption", config.encryption.is_some()),
         ("fast_node_ports", config.fast_node_ports),
-        ("fast_path", tc_role(config) == TcRole::FastPath),
+        ("fast_path", config.hooks.settled),
         ("flows", config.flows.enabled),
         ("gossip", config.gossip.is_some()),
         ("host_policies", config.host_policies),

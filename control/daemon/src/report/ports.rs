@@ -17,11 +17,12 @@ use crate::ipcache::PodLookup;
 use crate::process::procfs::{self, NetDevCounters};
 
 pub(super) fn device(attached: &AttachedInterface) -> Device {
+    let mode = attached.attachment.xdp_mode();
     Device {
         interface: attached.interface.clone(),
         ifindex: attached.ifindex,
-        hook: attached.mode.map_or(Hook::Tc, |_| Hook::Xdp),
-        xdp_mode: attached.mode.map(|mode| match mode {
+        hook: mode.map_or(Hook::Tc, |_| Hook::Xdp),
+        xdp_mode: mode.map(|mode| match mode {
             RouterXdpMode::Native => XdpMode::Native,
             RouterXdpMode::Generic => XdpMode::Generic,
         }),

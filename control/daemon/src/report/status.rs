@@ -93,7 +93,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
 fn af_xdp(view: &ReportView<'_>, router: &Router) -> Option<AfXdp> {
     let pods = view.agent.ports.iter();
     let pods = pods.filter_map(|it| router.attached(PortId(it.id)));
-    let pods: Vec<_> = pods.filter(|it| it.af_xdp).collect();
+    let pods: Vec<_> = pods.filter(|it| it.has_sockets()).collect();
     (view.config().af_xdp.enabled || !pods.is_empty()).then(|| AfXdp {
         pods: pods.len(),
         reason: pods.first().and_then(|it| it.reason.clone()),

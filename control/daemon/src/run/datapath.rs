@@ -1,6 +1,6 @@
 //! Sets up the datapath at start, and takes over the eBPF programs of the previous agent.
 
-use viaduct_config::{Config, NetworkConfig, XdpMode};
+use viaduct_config::{Config, NetworkConfig};
 use viaduct_reconciler::record_netns;
 use viaduct_router::{ClusterPrefix, Router, attached_program_ids};
 
@@ -38,7 +38,6 @@ pub(super) fn data_plane(
         host: config.networks.first().map(|n| vni(n.vni)),
         ports: config.networks.iter().map(|n| n.port).collect(),
         problems: Vec::new(),
-        expects_native: config.underlay.xdp == XdpMode::Auto,
     }
 }
 

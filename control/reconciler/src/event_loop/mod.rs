@@ -138,7 +138,6 @@ impl<D: DataPlane> Agent<D> {
         agent.dirty.ports.extend(agent.reconciler.ports.ids());
         let dirty = std::mem::take(&mut agent.dirty);
         agent.resync_or_retry(dirty).await;
-        // Only an attached pod is known to have its policers.
         agent.sync_shaping().await;
         // Install the pods' rules now: the kernel may need them very soon.
         agent.sync_pod_state();
@@ -333,7 +332,7 @@ impl<D: DataPlane> Agent<D> {
             self.underlay_at = now + UNDERLAY_INTERVAL;
             self.dirty.underlay = true;
             self.reconciler.data_plane.maintain();
-            self.poll_shaping(now).await;
+            self.poll_shaping().await;
             if let Some(fallback) = &mut self.fallback {
                 if fallback.maintain().await {
                     self.fallback_sync_at = Some(now);
@@ -346,13 +345,17 @@ impl<D: DataPlane> Agent<D> {
         self.dirty.ports.extend(due);
         let due = self.reconciler.route_index.due_vteps(now);
         self.dirty.vteps.extend(due);
-        if !self.dirty.ports.is_empty() {
-            self.sync_shaping().await;
+        let has_dirty_pods = !self.dirty.ports.is_empty();
+        if has_dirty_pods {
+            self.apply_limits().await;
         }
         self.sync_fallback().await;
         self.sync_policies();
         let dirty = std::mem::take(&mut self.dirty);
         self.resync_or_retry(dirty).await;
+        if has_dirty_pods {
+            self.sync_shaping().await;
+        }
         self.update_path_mtu_listener();
         self.sync_pod_state();
         let paths = self.reconciler.route_statuses.narrow_paths();

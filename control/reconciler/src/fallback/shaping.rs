@@ -1,20 +1,21 @@
-//! Enforces the bandwidth limits of the default network's pods with qdiscs.
+//! Enforces the pods' bandwidth limits with qdiscs.
 //!
-//! Neither the fast path nor a worker forwards a packet in a limited direction, so one bucket sees
-//! all of them, with or without the agent. nftables blocks a pod whose qdiscs cannot be added.
+//! One bucket sees all packets of a limited direction, with or without the agent. The fast path
+//! forwards none of them. With the kernel fallback, the kernel does, and nftables blocks a pod whose
+//! qdiscs cannot be added.
 //!
-//! Without the kernel fallback, the workers forward and limit the traffic between pods. The qdiscs
-//! see all other traffic, and get the rate that the workers have left over in the last second. A pod
-//! whose qdiscs cannot be added then gets eBPF policers, because such nodes need not have nftables.
-//! If those cannot be attached either, a table with only the blocking rules is the last resort.
+//! In any other network the workers forward them, so a *shaper* replaces the IFB device
+//! (`router/bpf/tc/bandwidth.h`). A pod whose qdiscs cannot be added then gets eBPF policers,
+//! because such nodes need not have nftables. If the tc programs cannot be attached either, a table
+//! with only the blocking rules is the last resort.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tracing::warn;
 use viaduct_config::RateConfig;
-use viaduct_ir::Policer;
-use viaduct_netlink::{Kernel, KernelError, LinkInfo, TokenBucket};
+use viaduct_ir::{Policer, Shaper};
+use viaduct_netlink::{Kernel, KernelError, LinkInfo, RedirectTarget, TokenBucket};
 use viaduct_nftables::{NftError, query};
 
 use super::inputs::with_own_interfaces;
@@ -24,16 +25,17 @@ use crate::options::{AgentOptions, PortOptions};
 use crate::ruleset::unshaped;
 use crate::status::{ShapingDrops, ShapingStatus};
 
-/// An IFB device has this prefix, followed by the pod interface's ifindex in hexadecimal.
-const IFB_PREFIX: &str = "viaductb";
+/// The IFB device or the shaper of a pod has this prefix, followed by the pod interface's ifindex in
+/// hexadecimal.
+const DEVICE_PREFIX: &str = "viaductb";
+/// The prefix of a shaper's other end, which returns the packets.
+const RETURN_PREFIX: &str = "viaductr";
 /// The interval at which unchanged limits are read back. Qdiscs and filters send no events here.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The size of the largest GSO packet. The queue holds at least two.
 const GSO_SIZE: u64 = 65_536;
 /// The size of an Ethernet header with a VLAN tag.
 const LINK_HEADER: u64 = 18;
-/// A rate is split with the workers in this many steps. The qdisc keeps at least one.
-const RATE_STEPS: u64 = 32;
 
 /// The limits of one pod interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +44,33 @@ struct PodLimits {
     link: LinkInfo,
     to_pod: Option<TokenBucket>,
     from_pod: Option<TokenBucket>,
-    ifb: Option<LinkInfo>,
+    forwarder: Forwarder,
+    /// The IFB device or the shaper, whose qdisc enforces `from_pod`.
+    device: Option<LinkInfo>,
+}
+
+/// The datapath that forwards a limited pod's packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Forwarder {
+    /// The kernel fallback forwards all.
+    Kernel,
+    /// The workers forward between pods, and the kernel to hosts: the default network of a node
+    /// without the kernel fallback.
+    WorkersAndKernel,
+    /// The workers forward all: an additional network.
+    Workers,
+}
+
+impl Forwarder {
+    fn of(pod: &PortOptions, options: &AgentOptions) -> Self {
+        if pod.has_fallback(options.fallback.is_some()) {
+            Self::Kernel
+        } else if pod.network == 0 {
+            Self::WorkersAndKernel
+        } else {
+            Self::Workers
+        }
+    }
 }
 
 /// The limits of the last pass, by the pod interface's ifindex.
@@ -53,30 +81,12 @@ pub(crate) struct Shaping {
     failed: BTreeMap<u32, String>,
     /// The drops of their attached policers, by ifindex and [`Policer::is_from_pod`].
     policed: BTreeMap<(u32, bool), u64>,
+    /// The interfaces that lack the tc program that sends packets to their shaper.
+    bypass_shaper: BTreeSet<u32>,
     /// The interfaces that the table of last resort blocks, or `None` if that is unknown.
     blocked: Option<Vec<String>>,
     block_error: Option<String>,
     checked: Option<Instant>,
-    /// The workers' traffic, by pod name.
-    workers: BTreeMap<String, WorkerTraffic>,
-}
-
-/// The traffic that the workers forward to a pod, and from it.
-#[derive(Debug)]
-struct WorkerTraffic {
-    read_at: Instant,
-    bytes: [u64; 2],
-    bits_per_second: [u64; 2],
-}
-
-/// Returns the part of `rate` that remains beside `used` bits per second.
-fn remainder(rate: RateConfig, used: u64) -> RateConfig {
-    let step = (rate.bits_per_second / RATE_STEPS).max(1);
-    match (used / step).min(RATE_STEPS - 1) {
-        0 => rate,
-        // Each change refills the bucket, so a large burst must not apply.
-        steps => RateConfig::new(rate.bits_per_second - steps * step, None),
-    }
 }
 
 /// Returns a bucket that passes a full-sized frame, and queues 50 ms of traffic.
@@ -90,67 +100,59 @@ fn bucket(rate: RateConfig, mtu: u32) -> TokenBucket {
     }
 }
 
-/// Returns the IFB devices among `links`, by the ifindex of their pod's interface.
-fn ifb_devices(links: &[LinkInfo]) -> BTreeMap<u32, &LinkInfo> {
-    let devices = links.iter().filter(|it| it.kind.as_deref() == Some("ifb"));
-    let pod = |name: &str| u32::from_str_radix(name.strip_prefix(IFB_PREFIX)?, 16).ok();
+/// Returns the IFB devices and shapers among `links`, by the ifindex of their pod's interface.
+fn devices(links: &[LinkInfo]) -> BTreeMap<u32, &LinkInfo> {
+    let devices = links
+        .iter()
+        .filter(|it| matches!(it.kind.as_deref(), Some("ifb" | "veth")));
+    let pod = |name: &str| u32::from_str_radix(name.strip_prefix(DEVICE_PREFIX)?, 16).ok();
     devices
         .filter_map(|it| Some((pod(&it.name)?, it)))
         .collect()
 }
 
 impl Shaping {
-    /// Records the workers' byte counters to and from each named pod.
-    pub(crate) fn set_worker_bytes(&mut self, pods: Vec<(String, [u64; 2])>, read_at: Instant) {
-        let before = std::mem::take(&mut self.workers);
-        for (pod, bytes) in pods {
-            let bits_per_second = before.get(&pod).map_or([0; 2], |last| {
-                let millis =
-                    u64::try_from((read_at - last.read_at).as_millis()).unwrap_or(u64::MAX);
-                [0, 1].map(|it| bytes[it].saturating_sub(last.bytes[it]) * 8000 / millis.max(1))
-            });
-            let traffic = WorkerTraffic {
-                read_at,
-                bytes,
-                bits_per_second,
-            };
-            self.workers.insert(pod, traffic);
-        }
-    }
-
-    /// Like [`sync`](Self::sync), for a node without the kernel fallback.
+    /// Runs [`sync`](Self::sync) if it has work that the kernel fallback does not depend on.
     pub(crate) async fn sync_without_fallback(
         &mut self,
         kernel: &Kernel,
         options: &AgentOptions,
     ) -> Result<(), KernelError> {
-        let has_limits = options.ports.iter().any(|it| it.is_shaped(true));
-        if !has_limits && self.applied.is_empty() && self.checked.is_some() {
+        let mut limited = options.ports.iter().filter(|it| it.has_limit());
+        let is_clean = self.applied.is_empty() && self.checked.is_some();
+        if limited.all(|it| Forwarder::of(it, options) == Forwarder::Kernel)
+            && (options.fallback.is_some() || is_clean)
+        {
             return Ok(());
         }
         let (links, _) = kernel.links().await?;
-        let options = with_own_interfaces(options, &links);
-        self.sync(kernel, &options.ports, &links).await;
+        self.sync(kernel, &with_own_interfaces(options, &links), &links)
+            .await;
         Ok(())
     }
 
-    /// Applies the limits of the default network's `pods`, and removes all others.
-    pub(super) async fn sync(&mut self, kernel: &Kernel, pods: &[PortOptions], links: &[LinkInfo]) {
-        let ifbs = ifb_devices(links);
-        let limited = pods.iter().filter(|it| it.is_shaped(true));
+    /// Applies the pods' limits, and removes all others.
+    pub(super) async fn sync(
+        &mut self,
+        kernel: &Kernel,
+        options: &AgentOptions,
+        links: &[LinkInfo],
+    ) {
+        let devices = devices(links);
+        let limited = options.ports.iter().filter(|it| it.has_limit());
         let wanted = limited.filter_map(|pod| {
             let link = links.iter().find(|it| it.name == pod.interface)?;
-            let [to, from] = (self.workers.get(&pod.name)).map_or([0; 2], |it| it.bits_per_second);
             let limits = PodLimits {
                 pod: pod.name.clone(),
                 link: link.clone(),
-                to_pod: pod.ingress.map(|it| bucket(remainder(it, to), link.mtu)),
-                from_pod: pod.egress.map(|it| bucket(remainder(it, from), link.mtu)),
-                ifb: ifbs.get(&link.index).copied().cloned(),
+                to_pod: pod.ingress.map(|it| bucket(it, link.mtu)),
+                from_pod: pod.egress.map(|it| bucket(it, link.mtu)),
+                forwarder: Forwarder::of(pod, options),
+                device: devices.get(&link.index).copied().cloned(),
             };
             Some((link.index, limits))
         });
-        let wanted: BTreeMap<_, _> = wanted.collect();
+        let mut wanted: BTreeMap<_, _> = wanted.collect();
         let is_recent = |at: Instant| wanted.is_empty() || at.elapsed() < periodic(CHECK_INTERVAL);
         if wanted == self.applied && self.checked.is_some_and(is_recent) {
             return;
@@ -158,8 +160,8 @@ impl Shaping {
         // Without the list, all qdiscs are rewritten.
         let shaped = kernel.shaped_interfaces().await.unwrap_or_default();
         let failed = std::mem::take(&mut self.failed);
-        for (index, limits) in &wanted {
-            let is_known = self.applied.get(index) == Some(limits) && !failed.contains_key(index);
+        for (index, limits) in &mut wanted {
+            let is_known = self.applied.get(index) == Some(&*limits) && !failed.contains_key(index);
             if let Err(error) = apply(kernel, limits, &shaped, is_known).await {
                 if !failed.contains_key(index) {
                     warn!(pod = limits.pod, %error, "cannot apply a pod's bandwidth limit");
@@ -167,32 +169,56 @@ impl Shaping {
                 self.failed.insert(*index, error.to_string());
             }
         }
-        let removed = remove_unwanted(kernel, &wanted, &ifbs, &shaped).await;
+        let removed = remove_unwanted(kernel, &wanted, &devices, &shaped).await;
         if let Err(error) = &removed {
             warn!(%error, "cannot remove an unused bandwidth limit; will retry");
         }
         (self.applied, self.checked) = (wanted, removed.is_ok().then(Instant::now));
     }
 
-    /// Returns the interfaces of the pods whose limits could not be applied.
+    fn failed_pods(&self) -> impl Iterator<Item = &PodLimits> {
+        self.failed.keys().filter_map(|it| self.applied.get(it))
+    }
+
+    /// Returns the interfaces of the kernel fallback's pods whose limits could not be applied.
     pub(super) fn failed_interfaces(&self) -> Vec<&str> {
-        let failed = self.failed.keys().filter_map(|it| self.applied.get(it));
+        let failed = self
+            .failed_pods()
+            .filter(|it| it.forwarder == Forwarder::Kernel);
         failed.map(|it| &*it.link.name).collect()
     }
 
-    /// Gives policers to the pods whose qdiscs could not be added, and reads their drop counters.
-    pub(crate) fn police(&mut self, data_plane: &mut impl DataPlane) -> Result<(), DataPlaneError> {
-        let mut policers = Vec::new();
-        for pod in self.failed.keys().filter_map(|it| self.applied.get(it)) {
-            for (is_from_pod, bucket) in [(false, pod.to_pod), (true, pod.from_pod)] {
-                policers.extend(bucket.map(|it| Policer {
-                    ifindex: pod.link.index,
-                    is_from_pod,
-                    bytes_per_second: it.rate,
-                    burst_bytes: it.burst,
+    /// Passes the shapers to the datapath. Gives policers to the pods whose qdiscs could not be
+    /// added, and reads their drop counters.
+    pub(crate) fn update_datapath(
+        &mut self,
+        data_plane: &mut impl DataPlane,
+    ) -> Result<(), DataPlaneError> {
+        let (mut shapers, mut policers) = (Vec::new(), Vec::new());
+        for (&ifindex, pod) in &self.applied {
+            if pod.forwarder == Forwarder::Kernel {
+                continue;
+            }
+            if self.failed.contains_key(&ifindex) {
+                for (is_from_pod, bucket) in [(false, pod.to_pod), (true, pod.from_pod)] {
+                    policers.extend(bucket.map(|it| Policer {
+                        ifindex,
+                        is_from_pod,
+                        bytes_per_second: it.rate,
+                        burst_bytes: it.burst,
+                    }));
+                }
+            } else if let (Some(_), Some(device)) = (pod.from_pod, &pod.device) {
+                shapers.extend(device.mac.map(|mac| Shaper {
+                    ifindex,
+                    device: device.index,
+                    mac: mac.0,
                 }));
             }
         }
+        let has_program = shapers.iter().zip(data_plane.set_shapers(&shapers)?);
+        let bypassed = has_program.filter_map(|(it, has)| (!has).then_some(it.ifindex));
+        self.bypass_shaper = bypassed.collect();
         let keys = policers.iter().map(|it| (it.ifindex, it.is_from_pod));
         self.policed.clear();
         let drops = keys.zip(data_plane.set_policers(&policers)?);
@@ -200,19 +226,27 @@ impl Shaping {
         Ok(())
     }
 
-    /// Returns whether each limit of a pod has a policer.
+    /// Returns whether policers see all packets of a pod whose qdiscs could not be added.
     fn is_policed(&self, pod: &PodLimits) -> bool {
         let has_policer = |is_from_pod| self.policed.contains_key(&(pod.link.index, is_from_pod));
-        (pod.to_pod.is_none() || has_policer(false))
-            && (pod.from_pod.is_none() || has_policer(true))
+        pod.forwarder == Forwarder::Workers
+            || ((pod.to_pod.is_none() || has_policer(false))
+                && (pod.from_pod.is_none() || has_policer(true)))
     }
 
     /// Blocks the kernel's traffic of the pods that have neither qdiscs nor policers. Call this only
     /// without the kernel fallback, whose table has the same name.
     pub(crate) async fn block_unlimited(&mut self) {
-        let failed = self.failed.keys().filter_map(|it| self.applied.get(it));
-        let unlimited = failed.filter(|it| !self.is_policed(it));
-        let wanted: Vec<_> = unlimited.map(|it| it.link.name.clone()).collect();
+        let unpoliced = self.failed_pods().filter(|it| !self.is_policed(it));
+        let unshaped = self
+            .bypass_shaper
+            .iter()
+            .filter_map(|it| self.applied.get(it));
+        let unshaped = unshaped.filter(|it| it.link.up);
+        let wanted: Vec<_> = unpoliced
+            .chain(unshaped)
+            .map(|it| it.link.name.clone())
+            .collect();
         let is_known = self.blocked.as_ref() == Some(&wanted);
         if is_known && wanted.is_empty() {
             return;
@@ -232,7 +266,7 @@ impl Shaping {
         let policed = |key: (u32, bool)| self.policed.get(&key).copied().unwrap_or(0);
         let drops = |it: &PodLimits| ShapingDrops {
             to_pod: count(&it.link) + policed((it.link.index, false)),
-            from_pod: it.ifb.as_ref().map_or(0, count) + policed((it.link.index, true)),
+            from_pod: it.device.as_ref().map_or(0, count) + policed((it.link.index, true)),
         };
         let error =
             |it: &PodLimits| Some((it.pod.clone(), self.failed.get(&it.link.index)?.clone()));
@@ -240,7 +274,7 @@ impl Shaping {
         Ok(ShapingStatus {
             drops: pods().map(|it| (it.pod.clone(), drops(it))).collect(),
             failed: pods().filter_map(error).collect(),
-            policed: (pods().filter(|it| self.is_policed(it)))
+            policed: (self.failed_pods().filter(|it| self.is_policed(it)))
                 .map(|it| it.pod.clone())
                 .collect(),
             block_error: self.block_error.clone(),
@@ -260,20 +294,20 @@ async fn block(interfaces: &[String], is_known: bool) -> Result<(), NftError> {
     Ok(())
 }
 
-/// Removes the qdiscs, filters and IFB devices of all limits, and the table of last resort.
+/// Removes the qdiscs, filters and devices of all limits, and the table of last resort.
 pub(crate) async fn remove_all(kernel: &Kernel, links: &[LinkInfo]) -> Result<(), KernelError> {
     if let Err(error) = block(&[], false).await {
         warn!(%error, "cannot unblock the pods whose bandwidth limits failed");
     }
     let shaped = kernel.shaped_interfaces().await?;
-    remove_unwanted(kernel, &BTreeMap::new(), &ifb_devices(links), &shaped).await
+    remove_unwanted(kernel, &BTreeMap::new(), &devices(links), &shaped).await
 }
 
 /// Adds what is missing of one pod's limits. Unless they are unchanged, as `is_known` says, also
 /// rewrites the existing qdiscs, which refills their buckets.
 async fn apply(
     kernel: &Kernel,
-    limits: &PodLimits,
+    limits: &mut PodLimits,
     shaped: &BTreeMap<u32, u32>,
     is_known: bool,
 ) -> Result<(), KernelError> {
@@ -285,25 +319,42 @@ async fn apply(
     let Some(bucket) = limits.from_pod else {
         return Ok(());
     };
-    let ifb = match &limits.ifb {
-        Some(ifb) if ifb.up => ifb.clone(),
-        _ => {
-            kernel
-                .add_ifb(&format!("{IFB_PREFIX}{:x}", pod.index))
-                .await?
+    let needs_ifb = limits.forwarder == Forwarder::Kernel;
+    let is_usable = |it: &LinkInfo| it.carrier && (it.kind.as_deref() == Some("ifb")) == needs_ifb;
+    let name = format!("{DEVICE_PREFIX}{:x}", pod.index);
+    let return_name = format!("{RETURN_PREFIX}{:x}", pod.index);
+    let is_new = !limits.device.as_ref().is_some_and(is_usable);
+    let device = match limits.device.take() {
+        Some(device) if !is_new => device,
+        unusable => {
+            // A filter for a deleted device drops every packet.
+            kernel.remove_ingress_redirect(pod.index).await?;
+            if let Some(device) = unusable {
+                kernel.remove_link(&device).await?;
+            }
+            if needs_ifb {
+                kernel.add_ifb(&name).await?
+            } else {
+                kernel.add_shaper(&name, &return_name).await?
+            }
         }
     };
-    if !is_current(&ifb) {
-        kernel.set_token_bucket(&ifb, bucket).await?;
+    let device = &*limits.device.insert(device);
+    if !is_current(device) {
+        kernel.set_token_bucket(device, bucket).await?;
     }
-    if limits.ifb.is_none() {
-        // A filter for a deleted device drops every packet.
-        kernel.remove_ingress_redirect(pod.index).await?;
-    }
+    let (from, to) = if needs_ifb {
+        (pod.clone(), RedirectTarget::Egress(device.index))
+    } else {
+        (
+            kernel.link_by_name(&return_name).await?,
+            RedirectTarget::Ingress(pod.index),
+        )
+    };
     // A failed read must not block a pod whose filter was in place.
-    let redirects = kernel.redirects_ingress(pod.index).await;
-    if !redirects.unwrap_or(is_known && limits.ifb.is_some()) {
-        kernel.redirect_ingress(pod, ifb.index).await?;
+    let redirects = kernel.redirects_ingress(from.index).await;
+    if !redirects.unwrap_or(is_known && !is_new) {
+        kernel.redirect_ingress(&from, to).await?;
     }
     Ok(())
 }
@@ -311,17 +362,17 @@ async fn apply(
 async fn remove_unwanted(
     kernel: &Kernel,
     wanted: &BTreeMap<u32, PodLimits>,
-    ifbs: &BTreeMap<u32, &LinkInfo>,
+    devices: &BTreeMap<u32, &LinkInfo>,
     shaped: &BTreeMap<u32, u32>,
 ) -> Result<(), KernelError> {
-    for (pod, ifb) in ifbs {
+    for (pod, device) in devices {
         if wanted.get(pod).is_none_or(|it| it.from_pod.is_none()) {
             kernel.remove_ingress_redirect(*pod).await?;
-            kernel.remove_link(ifb).await?;
+            kernel.remove_link(device).await?;
         }
     }
-    let is_ifb = |index| ifbs.values().any(|it| it.index == index);
-    for &index in shaped.keys().filter(|it| !is_ifb(**it)) {
+    let is_device = |index| devices.values().any(|it| it.index == index);
+    for &index in shaped.keys().filter(|it| !is_device(**it)) {
         if wanted.get(&index).is_none_or(|it| it.to_pod.is_none()) {
             kernel.remove_token_bucket(index).await?;
         }

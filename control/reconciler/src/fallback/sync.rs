@@ -77,7 +77,7 @@ impl Fallback {
         self.record_names(&names, &all_names);
         self.status.adopted = planned.iter().any(|(_, device)| device.adopted());
         self.nodes.update(&options.routes);
-        self.shaping.sync(kernel, &options.ports, &links).await;
+        self.shaping.sync(kernel, options, &links).await;
         let pod_state = PodState::of(self);
         self.owners.update(&options.ports, &links, pod_state).await;
         let table = self.desired_table(options, fallback, network, &links, &planned);

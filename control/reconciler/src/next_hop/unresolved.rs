@@ -11,14 +11,6 @@ pub(crate) enum UnresolvedReason {
     /// The datapath is not attached to the underlay interface. Holds the reason.
     #[error("{0}")]
     UnderlayNotAttached(String),
-    /// The underlay's MTU exceeds what fits in an `AF_XDP` frame.
-    #[error("its MTU is {mtu}, and an AF_XDP frame fits at most {most}")]
-    UnderlayMtuTooLarge {
-        /// The interface's MTU, in bytes.
-        mtu: u32,
-        /// The largest supported MTU, in bytes.
-        most: u32,
-    },
     /// The underlay interface is down.
     #[error("it is down")]
     UnderlayDown,
@@ -63,10 +55,6 @@ impl UnresolvedReason {
             Self::UnderlayNotAttached(_) => {
                 "fix the cause; Viaduct retries every second".to_owned()
             }
-            Self::UnderlayMtuTooLarge { most, .. } => format!(
-                "set underlay.hook = \"tc\", which supports any MTU, or lower the MTU (ip link \
-                 set {underlay} mtu {most})"
-            ),
             Self::UnderlayDown => {
                 format!(
                     "bring it up (ip link set {underlay} up), and check its cable or its virtual \

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_config::{Endpoint, RateConfig};
+use viaduct_config::Endpoint;
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::{BandwidthLimits, RateLimit};
+use viaduct_fib::BandwidthLimits;
 use viaduct_ir::{DnsFallbacks, NodeIps, Protocol};
 use viaduct_netlink::InterfaceAddress;
 use viaduct_policy::ruleset::PolicyRuleset;
@@ -40,8 +40,6 @@ pub struct AgentOptions {
     pub peers: Vec<IpAddr>,
     /// This node's gossip UDP port, if gossip is enabled.
     pub gossip_port: Option<u16>,
-    /// The largest IP packet that a worker's `AF_XDP` socket can receive, in bytes.
-    pub max_mtu: u32,
     /// Whether the datapath stays attached to the pods when the agent shuts down. This option is
     /// meant for a datapath whose eBPF programs outlive the agent. If `false`, the datapath is
     /// detached from the pods, and the kernel forwards their packets.
@@ -96,9 +94,6 @@ pub struct FallbackOptions {
     pub netns: NetnsId,
 }
 
-/// The maximum size of an IPv4 packet, in bytes.
-const MAX_IP_PACKET: u32 = 65_535;
-
 /// Options for the underlay interface, which connects this node to the others.
 #[derive(Clone, Debug)]
 pub struct UnderlayOptions {
@@ -112,9 +107,6 @@ pub struct UnderlayOptions {
     /// This node's current underlay addresses, which are the outer source addresses of its tunnel
     /// packets. Initially they equal the addresses in `fixed`.
     pub addresses: UnderlayAddresses,
-    /// Whether the datapath's worker threads bind `AF_XDP` sockets directly to the queues of the
-    /// underlay interface. If not, the interface's eBPF program is attached at tc.
-    pub sockets: bool,
     /// The encryption on the interface, if any.
     pub encryption: Option<EncryptionOptions>,
 }
@@ -179,10 +171,7 @@ pub struct NetworkOptions {
 pub struct PortOptions {
     /// The pod's interface. Its `network` is an index into [`AgentOptions::networks`].
     pub endpoint: Endpoint,
-    /// Whether the datapath's worker threads bind `AF_XDP` sockets directly to the queues of the
-    /// pod's interface. If not, the interface's eBPF program is attached at tc.
-    pub sockets: bool,
-    /// Whether the pod is in AF_XDP mode. It has no effect with `sockets` or a bandwidth limit.
+    /// Whether the pod should get `AF_XDP` sockets. It has no effect with a bandwidth limit.
     pub af_xdp: bool,
     /// Whether the agent created the interface for a container. A container sends all packets to
     /// its gateway, so it never resolves another pod as an on-link neighbour.
@@ -225,15 +214,14 @@ impl PortOptions {
 
     /// Returns whether the kernel takes the workers' place for the pod, even without a policy.
     pub(crate) fn needs_kernel(&self, has_fallback: bool) -> bool {
-        self.is_shaped(has_fallback) || !self.granted_sources.is_empty()
+        (self.has_limit() && self.has_fallback(has_fallback)) || !self.granted_sources.is_empty()
     }
 
-    /// Returns the pod's bandwidth limits, in the units of the FIB.
+    /// Returns the directions in which the pod has a bandwidth limit.
     pub(crate) fn limits(&self) -> BandwidthLimits {
-        let limit = |rate: RateConfig| RateLimit::new(rate.bits_per_second, rate.burst_bits);
         BandwidthLimits {
-            from_pod: self.endpoint.egress.map(limit),
-            to_pod: self.endpoint.ingress.map(limit),
+            from_pod: self.endpoint.egress.is_some(),
+            to_pod: self.endpoint.ingress.is_some(),
         }
     }
 
@@ -243,7 +231,6 @@ impl PortOptions {
     pub(crate) fn is_same_pod(&self, other: &Self) -> bool {
         let Self {
             endpoint,
-            sockets,
             af_xdp: _,
             container,
             host_ports,
@@ -255,8 +242,8 @@ impl PortOptions {
             && endpoint.network == other.network
             && endpoint.addresses == other.addresses
             && endpoint.mac == other.mac
-            && self.limits() == other.limits()
-            && *sockets == other.sockets
+            && endpoint.egress == other.egress
+            && endpoint.ingress == other.ingress
             && *container == other.container
             && *host_ports == other.host_ports
             && *granted_sources == other.granted_sources
@@ -309,14 +296,6 @@ impl AgentOptions {
     /// Returns the default pod network, the only network whose traffic the kernel forwards.
     pub(crate) fn default_network(&self) -> Option<&NetworkOptions> {
         self.networks.first()
-    }
-
-    /// Returns the largest supported MTU for an interface. The MTU is limited only if `sockets` is
-    /// `true`, meaning that `AF_XDP` sockets are bound to the interface's queues. Otherwise the
-    /// interface has a tc program, which sends the packets that are too large for the datapath's
-    /// worker threads to the kernel.
-    pub(crate) const fn mtu_limit(&self, sockets: bool) -> u32 {
-        if sockets { self.max_mtu } else { MAX_IP_PACKET }
     }
 }
 

@@ -68,8 +68,6 @@ pub(crate) enum DownReason {
     Name(UnsupportedName),
     #[error("its interface is down")]
     LinkDown,
-    #[error("its interface has an MTU of {mtu}, and an AF_XDP frame fits at most {most}")]
-    MtuTooLarge { mtu: u32, most: u32 },
     #[error("its interface has no MAC")]
     NoGatewayMac,
     #[error(
@@ -109,10 +107,6 @@ impl DownReason {
             Self::LinkDown => {
                 format!("bring it up (ip link set {interface} up), or start the pod again")
             }
-            Self::MtuTooLarge { most, .. } => format!(
-                "lower its MTU (ip link set {interface} mtu {most}), or set attach = \"tc\" for \
-                 this pod, which supports any MTU"
-            ),
             Self::NoGatewayMac => {
                 "connect the pod with an Ethernet interface, such as a veth pair".to_owned()
             }
@@ -130,11 +124,7 @@ impl DownReason {
     pub(super) fn is_cleared_by_event(&self) -> bool {
         matches!(
             self,
-            Self::NoInterface
-                | Self::OtherInterface { .. }
-                | Self::LinkDown
-                | Self::MtuTooLarge { .. }
-                | Self::NoGatewayMac
+            Self::NoInterface | Self::OtherInterface { .. } | Self::LinkDown | Self::NoGatewayMac
         )
     }
 }
@@ -234,15 +224,10 @@ pub(super) fn check_binding(options: &PortOptions, link: &LinkInfo) -> Result<()
     })
 }
 
-/// Checks that the pod interface `link` is up and that its MTU is at most `max_mtu`. If the check
-/// fails, the datapath is not used for the pod, and the kernel forwards the pod's packets.
-pub(super) fn check_link(link: &LinkInfo, max_mtu: u32) -> Result<(), DownReason> {
+/// Checks that the pod interface `link` is up.
+pub(super) fn check_link(link: &LinkInfo) -> Result<(), DownReason> {
     if !link.up {
         return Err(DownReason::LinkDown);
-    }
-    let mtu = link.mtu;
-    if mtu > max_mtu {
-        return Err(DownReason::MtuTooLarge { mtu, most: max_mtu });
     }
     Ok(())
 }
@@ -251,10 +236,9 @@ pub(super) fn check_link(link: &LinkInfo, max_mtu: u32) -> Result<(), DownReason
 /// the MAC of that interface, and the pod's own MAC.
 pub(crate) fn check_attachable(
     observed: &ObservedPort,
-    max_mtu: u32,
 ) -> Result<(&LinkInfo, MacAddr, MacAddr), DownReason> {
     let link = observed.link.as_ref().ok_or(DownReason::NoInterface)?;
-    check_link(link, max_mtu)?;
+    check_link(link)?;
     let gateway_mac = link.mac.ok_or(DownReason::NoGatewayMac)?;
     let mac = observed.mac.ok_or(DownReason::NoMac)?;
     Ok((link, gateway_mac, mac))

@@ -59,15 +59,9 @@ impl<D: DataPlane> Reconciler<D> {
             return;
         }
         let seen = observed.link.as_ref().map(|link| link.index);
-        let (attached, sockets) = self.ports.get(id).map_or((None, false), |port| {
-            (port.attached(), port.options.sockets)
-        });
+        let attached = self.ports.get(id).and_then(Port::attached);
         if attached.is_some() && attached == seen {
-            if let Some(Err(reason)) = observed
-                .link
-                .as_ref()
-                .map(|link| check_link(link, self.options.mtu_limit(sockets)))
-            {
+            if let Some(Err(reason)) = observed.link.as_ref().map(check_link) {
                 self.bring_down(id, reason, now);
                 return;
             }
@@ -178,9 +172,8 @@ impl<D: DataPlane> Reconciler<D> {
         let Some(port) = self.ports.get(id) else {
             return;
         };
-        let longest = self.options.mtu_limit(port.options.sockets);
         let cleared_by_event =
-            check_attachable(observed, longest).is_err_and(|reason| reason.is_cleared_by_event());
+            check_attachable(observed).is_err_and(|reason| reason.is_cleared_by_event());
         if observed.link.is_some() && !cleared_by_event && !port.backoff.permits(index, now) {
             return;
         }
@@ -221,8 +214,7 @@ impl<D: DataPlane> Reconciler<D> {
         now: Instant,
     ) -> Result<(), DownReason> {
         let wanted = self.ports.get(id).ok_or(DownReason::New)?;
-        let longest = self.options.mtu_limit(wanted.options.sockets);
-        let (link, gateway_mac, mac) = check_attachable(observed, longest)?;
+        let (link, gateway_mac, mac) = check_attachable(observed)?;
         let port = viaduct_fib::Port {
             policy_enforced: self.policies.selects(&wanted.options),
             ..fib_port(
@@ -292,7 +284,7 @@ impl<D: DataPlane> Reconciler<D> {
         let carried = options.network == 0;
         let addresses = options.addresses.clone();
         let granted_sources = options.granted_sources.clone();
-        let (sockets, container) = (options.sockets, options.container);
+        let container = options.container;
         let af_xdp = options.af_xdp && !options.has_limit();
         let bypasses_workers =
             port.policy_enforced || options.needs_kernel(self.options.fallback.is_some());
@@ -312,7 +304,6 @@ impl<D: DataPlane> Reconciler<D> {
             granted_sources: &granted_sources,
             has_fallback: carried,
             bypasses_workers,
-            sockets,
             af_xdp,
             container,
         };

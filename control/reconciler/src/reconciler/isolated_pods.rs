@@ -165,11 +165,7 @@ impl<D: DataPlane> Reconciler<D> {
         if policed == was || (policed && attached && self.policies.awaits_rules(&port.options)) {
             return false;
         }
-        if policed
-            && !self
-                .data_plane
-                .can_offload_policy_flows(port.options.sockets)
-        {
+        if policed && !self.data_plane.can_offload_policy_flows() {
             self.isolate(id, observed, now);
             return true;
         }
@@ -187,7 +183,7 @@ impl<D: DataPlane> Reconciler<D> {
         };
         let known = port.mac();
         let link = observed.link.as_ref().ok_or(DownReason::NoInterface);
-        let carries = link.and_then(|link| check_link(link, u32::MAX));
+        let carries = link.and_then(check_link);
         if carries.is_ok() && matches!(port.state, EndpointState::Down(_)) {
             let pod = &port.options.name;
             info!(pod, "the pod is up, and uses the kernel fallback");

@@ -161,7 +161,7 @@ fn port_status(id: PortId, port: &Port, all: &AgentOptions) -> PortStatus {
     let options = &port.options;
     let state = match &port.state {
         EndpointState::Up { port, .. } if !port.policy_enforced => PortState::Up,
-        EndpointState::Up { .. } if options.af_xdp || options.sockets => PortState::Kernel {
+        EndpointState::Up { .. } if options.af_xdp => PortState::Kernel {
             reason: "a network policy selects it, so workers get only its allowed flows".to_owned(),
         },
         EndpointState::Up { .. } | EndpointState::Isolated { .. } => PortState::Kernel {

@@ -281,15 +281,13 @@ pub(crate) fn no_address_reason(
     UnresolvedReason::AddressesGone(reasons.join("; "))
 }
 
-/// Checks that `link` can be the underlay. An Ethernet interface needs an MTU that the datapath
-/// supports. Any other interface needs the kernel fallback, and excludes encryption.
+/// Checks that `link` can be the underlay. An interface that is not Ethernet needs the kernel
+/// fallback, and excludes encryption.
 pub(crate) fn check_underlay_link(
     link: &LinkInfo,
     options: &AgentOptions,
 ) -> Result<(), UnresolvedReason> {
-    let (mtu, most) = (link.mtu, options.mtu_limit(options.underlay.sockets));
     match link.mac {
-        Some(_) if mtu > most => Err(UnresolvedReason::UnderlayMtuTooLarge { mtu, most }),
         None if options.fallback.is_none() || options.underlay.encryption.is_some() => {
             let kind = link.kind.clone().unwrap_or_else(|| "such".to_owned());
             Err(UnresolvedReason::UnderlayWithoutMac(kind))

@@ -21,7 +21,9 @@ pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
     let pods = options.ports.iter();
     let interfaces = pods.clone().map(|pod| &*pod.interface);
     let followed: Vec<&str> = interfaces.chain(overlay).collect();
-    let limited = pods.clone().filter(|pod| pod.is_shaped(true));
+    let limited = pods
+        .clone()
+        .filter(|pod| pod.has_limit() && pod.has_fallback(true));
     let unshaped: Vec<&str> = limited.map(|pod| &*pod.interface).collect();
     let macs: PodMacs = pods
         .filter_map(|pod| Some((pod.interface.clone(), pod.configured_mac()?)))

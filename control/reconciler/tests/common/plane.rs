@@ -25,7 +25,6 @@ pub(crate) fn options(pods: &str, cluster: &str) -> AgentOptions {
                 v4: Some(Ipv4Addr::new(192, 0, 2, 1)),
                 v6: None,
             },
-            sockets: true,
             encryption: None,
         },
         networks: vec![NetworkOptions {
@@ -43,7 +42,6 @@ pub(crate) fn options(pods: &str, cluster: &str) -> AgentOptions {
         routes: Arc::default(),
         peers: Vec::new(),
         gossip_port: None,
-        max_mtu: 1600,
         keep_ports: false,
         fallback: None,
     }

@@ -37,8 +37,7 @@ fn pin_name(ifindex: u32, mode: Option<XdpMode>) -> String {
 const KINDS: [Option<XdpMode>; 3] = [Some(XdpMode::Native), Some(XdpMode::Generic), None];
 
 /// A hook on a device at which an eBPF program can be attached. After a restart, the new agent
-/// replaces the previous agent's programs in the order of these variants. The order matters because
-/// packets that an XDP program passes on are understood only by the tc program from the same agent.
+/// replaces the previous agent's programs in the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AttachPoint {
     Xdp,
@@ -49,14 +48,14 @@ pub(crate) enum AttachPoint {
 }
 
 /// An eBPF program's attachment to a device.
-pub(crate) struct Attachment {
+pub(crate) struct AttachedProgram {
     handle: AttachHandle,
     /// The name of the eBPF program that this agent uses for the attachment.
     program: String,
     origin: AttachOrigin,
 }
 
-impl Attachment {
+impl AttachedProgram {
     fn pin(&self) -> Option<&Path> {
         match &self.handle {
             AttachHandle::Link { pin, .. } => Some(pin),
@@ -119,61 +118,45 @@ impl BpfDatapath {
     /// [`take_over`](Self::take_over) later replaces the link's program.
     ///
     /// A link that was just detached keeps the device busy briefly, so this retries until `timeout`
-    /// expires. Returns the XDP mode and, after a fallback to generic mode, the reason why native
-    /// mode failed.
+    /// expires.
     pub(crate) fn attach(
         &mut self,
         program: &str,
         name: &str,
         ifindex: u32,
-        requested_mode: Option<XdpMode>,
+        mode: XdpMode,
         timeout: Duration,
-    ) -> Result<(XdpMode, Option<String>), RouterError> {
-        let modes = match &requested_mode {
-            None => &[XdpMode::Native, XdpMode::Generic],
-            Some(mode) => std::slice::from_ref(mode),
-        };
-        for &mode in modes {
-            if self.inherit(program, ifindex, Some(mode)) {
-                return Ok((mode, None));
-            }
+    ) -> Result<(), RouterError> {
+        if self.inherit(program, ifindex, Some(mode)) {
+            return Ok(());
         }
         // Remove pins that belong to an earlier device with this ifindex, or that cannot be
         // adopted.
         self.remove_pin(ifindex, Some(XdpMode::Native));
         self.remove_pin(ifindex, Some(XdpMode::Generic));
         let deadline = Instant::now() + timeout;
-        let mut causes: Vec<String> = Vec::new();
-        for &mode in modes {
-            let cause = loop {
-                let link = self.create_xdp_link(program, ifindex, mode);
-                match link.and_then(|link| self.pin(link, ifindex, Some(mode))) {
-                    Ok(handle) => {
-                        self.record(
-                            (AttachPoint::Xdp, ifindex),
-                            handle,
-                            program,
-                            AttachOrigin::New,
-                        );
-                        return Ok((mode, causes.pop()));
-                    }
-                    Err(AttachError::Busy) if Instant::now() < deadline => {
-                        thread::sleep(Duration::from_millis(20));
-                    }
-                    Err(AttachError::Busy) => {
-                        break format!(
-                            "another XDP program is attached; detach it (ip link set dev {name} xdp off)"
-                        );
-                    }
-                    Err(AttachError::Other(text)) => break text,
+        let cause = loop {
+            let link = self.create_xdp_link(program, ifindex, mode);
+            match link.and_then(|link| self.pin(link, ifindex, Some(mode))) {
+                Ok(handle) => {
+                    let key = (AttachPoint::Xdp, ifindex);
+                    self.record(key, handle, program, AttachOrigin::New);
+                    return Ok(());
                 }
-            };
-            causes.push(cause);
-        }
-        causes.dedup();
+                Err(AttachError::Busy) if Instant::now() < deadline => {
+                    thread::sleep(Duration::from_millis(20));
+                }
+                Err(AttachError::Busy) => {
+                    break format!(
+                        "another XDP program is attached; detach it (ip link set dev {name} xdp off)"
+                    );
+                }
+                Err(AttachError::Other(text)) => break text,
+            }
+        };
         Err(RouterError::new(
             format!("cannot attach XDP to {name}"),
-            causes.join("; in generic mode: "),
+            cause,
         ))
     }
 
@@ -223,7 +206,7 @@ impl BpfDatapath {
     }
 
     /// Atomically replaces the program of an attachment with this agent's.
-    fn replace(&mut self, attachment: &Attachment) -> Result<(), AttachError> {
+    fn replace(&mut self, attachment: &AttachedProgram) -> Result<(), AttachError> {
         match &attachment.handle {
             AttachHandle::Filter(filter) => {
                 self.with_program(&attachment.program, |fd| filter.replace(fd))
@@ -244,7 +227,7 @@ impl BpfDatapath {
         program: &str,
         origin: AttachOrigin,
     ) {
-        let attachment = Attachment {
+        let attachment = AttachedProgram {
             handle,
             program: program.to_owned(),
             origin,
@@ -265,7 +248,11 @@ impl BpfDatapath {
     /// Removes the BPF links and tc filters that a previous agent left on a device, except those
     /// that this agent uses.
     pub(crate) fn remove_stale_on_device(&self, ifindex: u32) {
-        let ours: Vec<&Path> = self.links.values().filter_map(Attachment::pin).collect();
+        let ours: Vec<&Path> = self
+            .links
+            .values()
+            .filter_map(AttachedProgram::pin)
+            .collect();
         for kind in KINDS {
             if !ours.contains(&self.pins.join(pin_name(ifindex, kind)).as_path()) {
                 self.remove_pin(ifindex, kind);
@@ -337,7 +324,11 @@ impl BpfDatapath {
     /// Removes the BPF links and tc filters that a previous agent left behind and that this agent
     /// does not use. Returns the number of links and filters removed.
     pub(crate) fn remove_stale_attachments(&self) -> usize {
-        let ours: Vec<&Path> = self.links.values().filter_map(Attachment::pin).collect();
+        let ours: Vec<&Path> = self
+            .links
+            .values()
+            .filter_map(AttachedProgram::pin)
+            .collect();
         let pins = link_pins(&self.pins).unwrap_or_default();
         let foreign = pins.iter().filter(|pin| !ours.contains(&pin.as_path()));
         let links = foreign.filter(|pin| fs::remove_file(pin).is_ok()).count();

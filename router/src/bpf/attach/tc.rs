@@ -14,7 +14,9 @@ use aya::programs::links::{FdLink, LinkOrder};
 use aya::programs::tc::TcAttachOptions;
 use aya::programs::{ProgramInfo, SchedClassifier, TcAttachType};
 
-use super::{AttachError, AttachHandle, AttachOrigin, AttachPoint, Attachment, interface_name};
+use super::{
+    AttachError, AttachHandle, AttachOrigin, AttachPoint, AttachedProgram, interface_name,
+};
 use crate::bpf::BpfDatapath;
 use crate::clsact::{self, TcDirection, TcFilter};
 use crate::error::RouterError;
@@ -242,7 +244,7 @@ impl BpfDatapath {
             .links
             .values()
             .any(|it| it.origin == AttachOrigin::Inherited);
-        let counts = |hook: &Attachment| {
+        let counts = |hook: &AttachedProgram| {
             hook.program == EGRESS_PROGRAM
                 && (!takeover_pending || hook.origin != AttachOrigin::New)
         };
@@ -340,7 +342,7 @@ impl BpfDatapath {
             Bound::Excluded((AttachPoint::TcIngress, self.convert_cursor)),
             Bound::Unbounded,
         );
-        let is_convertible = |hook: &Attachment| {
+        let is_convertible = |hook: &AttachedProgram| {
             matches!(hook.handle, AttachHandle::Filter(_)) && hook.origin != AttachOrigin::Inherited
         };
         let mut hooks = self.links.range(remaining);

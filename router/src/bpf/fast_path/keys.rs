@@ -34,11 +34,13 @@ pub(super) struct Port {
     /// policy has allowed (`router/bpf/policy/policy.h`).
     pub(super) policed: u8,
     /// 1 if XDP sends the pod's known flows to the workers.
-    pub(super) uses_workers: u32,
+    pub(super) uses_workers: u16,
+    /// 1 if the workers' frames must pass the qdisc of the veth's host end.
+    pub(super) has_ingress_limit: u16,
 }
 bpf_struct! { Port = port {
     ifindex, vni, network, mtu, mac, gateway_mac, from: forward_from, to: forward_to, by_veth,
-    policed: policy_enforced, uses_workers
+    policed: policy_enforced, uses_workers, has_ingress_limit
 } }
 
 #[repr(C)]

@@ -219,7 +219,7 @@ impl FastPathFib {
     /// Returns whether frames for the pod interface `id` are sent through its veth pair instead of
     /// being delivered with `bpf_redirect_peer`.
     pub(crate) fn is_by_veth(&self, id: PortId) -> bool {
-        self.by_veth.contains(&id)
+        self.by_veth.contains(&id) || self.ports.get(&id).is_some_and(|it| it.limits.to_pod)
     }
 
     /// Selects how frames reach a pod: across its veth pair, where the pod's own XDP program sees
@@ -383,7 +383,7 @@ impl FastPathFib {
 
     fn write_port(&mut self, id: PortId, port: &Port, enabled: bool) -> Result<(), RouterError> {
         let linked = self.links.contains_key(&id);
-        let is_limited = port.limits.from_pod.is_some() || port.limits.to_pod.is_some();
+        let is_limited = port.limits.from_pod || port.limits.to_pod;
         let value = keys::Port {
             // A port without an interface can neither send nor receive.
             ifindex: self.links.get(&id).copied().unwrap_or(0),
@@ -392,12 +392,13 @@ impl FastPathFib {
             mtu: port.mtu,
             mac: port.mac.0,
             gateway_mac: port.gateway_mac.0,
-            // Only the workers enforce rate limits.
-            from: u8::from(enabled && linked && port.limits.from_pod.is_none()),
-            to: u8::from(enabled && linked && port.limits.to_pod.is_none()),
+            // The kernel or the workers forward a limited direction.
+            from: u8::from(enabled && linked && !port.limits.from_pod),
+            to: u8::from(enabled && linked && !port.limits.to_pod),
             by_veth: u8::from(self.by_veth.contains(&id)),
             policed: u8::from(port.policy_enforced),
-            uses_workers: u32::from(enabled && !is_limited && self.with_sockets.contains(&id)),
+            uses_workers: u16::from(enabled && !is_limited && self.with_sockets.contains(&id)),
+            has_ingress_limit: u16::from(port.limits.to_pod),
         };
         let doing = "cannot update a pod interface in the fast path";
         self.maps.ports.set(id.0.into(), value, doing)

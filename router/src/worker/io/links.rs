@@ -2,10 +2,9 @@
 
 use viaduct_fib::PortId;
 
-use super::pool::{FREE, FramePool};
+use super::pool::FREE;
 use super::{PortQueues, WorkerIo};
-use crate::worker::handoff;
-use crate::xsk::{FrameArena, FrameId, LoanBudget, Xsk};
+use crate::xsk::{LoanBudget, Xsk};
 
 impl WorkerIo {
     pub(in crate::worker) fn add(&mut self, link: Box<PortQueues>) {
@@ -20,7 +19,6 @@ impl WorkerIo {
         }
         // Never reallocates, because there is capacity for every port.
         self.links.push(link);
-        self.update_tx_delegates();
     }
 
     pub(in crate::worker) fn remove(&mut self, port: PortId) -> Option<Box<PortQueues>> {
@@ -34,20 +32,7 @@ impl WorkerIo {
         {
             *p = Some(index);
         }
-        self.update_tx_delegates();
         Some(link)
-    }
-
-    /// Moves to another UMEM. The worker must hold no packet, and no socket on the old one.
-    pub(in crate::worker) fn replace_umem(&mut self, mut area: FrameArena, free: Vec<FrameId>) {
-        debug_assert!(
-            self.links
-                .iter()
-                .flat_map(|it| &it.private)
-                .all(Option::is_some)
-        );
-        self.shared.counters.frames.set(area.frames().into());
-        (self.pool, self.area) = (FramePool::new(&mut area, free), area);
     }
 
     /// Returns the UMEM frames of a removed interface to the frame pool. The rings of a closed
@@ -72,17 +57,6 @@ impl WorkerIo {
                 self.pool.free.push(self.area.reclaimed(index));
             }
         }
-    }
-
-    /// Returns the indexes of the workers that transmit packets on behalf of this worker.
-    pub(in crate::worker) fn tx_delegates(&self) -> impl Iterator<Item = usize> {
-        handoff::workers(self.tx_delegates)
-    }
-
-    fn update_tx_delegates(&mut self) {
-        let without = self.links.iter();
-        let without = without.filter(|l| l.senders == 0 && !l.uses_upcall);
-        self.tx_delegates = without.fold(0, |set, l| set | handoff::bit(l.tx_delegate));
     }
 
     /// Sleeps until a packet or wake-up arrives, or until the timeout.

@@ -29,7 +29,7 @@ impl WorkerIo {
     /// Returns this worker's ring for a frame, if the frame goes straight to a client.
     pub(in crate::worker) fn memif_ring(&self, to: PortId, frame: &[u8]) -> Option<u8> {
         let sender = self.memif.get(usize::from(to.0))?.as_ref()?;
-        let is_limited = self.rates.get(usize::from(to.0))?.is_some();
+        let is_limited = *self.ingress_limits.get(usize::from(to.0))?;
         (sender.delegate.is_none() && sender.accepts(frame, is_limited))
             .then(|| sender.select_ring(frame))
     }
@@ -48,9 +48,9 @@ impl WorkerIo {
         to: PortId,
         mut received: ReceivedPacket,
     ) -> Option<ReceivedPacket> {
-        let (Some(Some(sender)), Some(rate)) = (
+        let (Some(Some(sender)), Some(&is_limited)) = (
             self.memif.get_mut(usize::from(to.0)),
-            self.rates.get(usize::from(to.0)),
+            self.ingress_limits.get(usize::from(to.0)),
         ) else {
             return Some(received);
         };
@@ -58,10 +58,10 @@ impl WorkerIo {
             return Some(received);
         };
         let frame = frame.packet();
-        if !sender.accepts(frame, rate.is_some() || self.sends_followers) {
+        if !sender.accepts(frame, is_limited || self.sends_followers) {
             return Some(received);
         }
-        if let via @ Some(_) = sender.delegate {
+        if let Some(via) = sender.delegate {
             self.hand_off(via, to, received);
         } else if let Err(reason) = sender.send(frame) {
             self.drop_packet(to, reason, received.packet);

@@ -11,7 +11,7 @@ mod send;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use viaduct_fib::{Fib, PortId, RateLimit};
+use viaduct_fib::{Fib, PortId};
 
 use self::pool::FramePool;
 pub(crate) use self::private_umem::PrivateUmem;
@@ -20,7 +20,6 @@ use super::{BATCH, WorkerShared};
 use crate::counters::PortCounters;
 use crate::forward::Admission;
 use crate::memif::MemifSender;
-use crate::rate_limit::{BandwidthLimiter, PodDirection};
 use crate::tick::Tick;
 use crate::xsk::{FillDepth, FrameArena, FrameId, LoanBudget, UmemPacket, Xsk};
 
@@ -35,13 +34,9 @@ pub(crate) struct PortQueues {
     pub(crate) depths: Vec<FillDepth>,
     /// For each queue, its UMEM if that is not the worker's.
     pub(crate) private: Vec<Option<PrivateUmem>>,
-    /// Number of queues that can transmit. They come first in `queues`.
+    /// Number of queues that can transmit. They come first in `queues`. Without any, the worker
+    /// transmits through its upcall veth.
     pub(crate) senders: usize,
-    /// The index of the worker that transmits on this interface on behalf of this worker. It is
-    /// used only if none of this worker's own queues on the interface can transmit.
-    pub(crate) tx_delegate: usize,
-    /// Whether this worker transmits to the interface through its upcall veth.
-    pub(crate) uses_upcall: bool,
 }
 
 impl PortQueues {
@@ -54,8 +49,6 @@ impl PortQueues {
             depths: Vec::new(),
             private: Vec::new(),
             senders: 0,
-            tx_delegate: 0,
-            uses_upcall: true,
         }
     }
 
@@ -72,8 +65,6 @@ pub(super) struct BatchSummary {
     pub(super) any: bool,
     /// Whether the queue was emptied.
     pub(super) drained: bool,
-    /// Whether the pod that sent this batch has an egress rate limit.
-    pub(super) limited: bool,
 }
 
 /// A received packet, with the interface and the queue on which it arrived.
@@ -103,12 +94,9 @@ pub(super) struct WorkerIo {
     upcall_port: PortId,
     loans: LoanBudget,
     handoff: Handoff,
-    /// Bitmask of the workers that transmit on behalf of this one.
-    tx_delegates: u64,
-    limiter: BandwidthLimiter,
-    /// Each pod's ingress rate limit, indexed by port ID, as read at the start of the current
-    /// iteration of the worker's loop.
-    rates: Vec<Option<RateLimit>>,
+    /// Whether each pod has an ingress limit, by port ID. Its packets must then pass its veth's
+    /// qdisc, even on their way to a memif client.
+    ingress_limits: Vec<bool>,
     /// The start time of the current iteration of the worker's loop.
     now: Tick,
     /// Whether all sockets are in the epoll set.
@@ -134,7 +122,6 @@ impl WorkerIo {
         ports: usize,
         upcall_port: PortId,
         handoff: Handoff,
-        limiter: BandwidthLimiter,
     ) -> Self {
         shared.counters.frames.set(area.frames().into());
         Self {
@@ -147,9 +134,7 @@ impl WorkerIo {
             upcall_port,
             loans: LoanBudget::new(),
             handoff,
-            tx_delegates: 0,
-            limiter,
-            rates: vec![None; ports],
+            ingress_limits: vec![false; ports],
             now: Tick(0),
             watching: false,
             destinations: 0,
@@ -166,20 +151,13 @@ impl WorkerIo {
         self.now = now;
     }
 
-    /// Loads the ingress rate limits of this worker's interfaces from the FIB.
-    pub(super) fn set_rates(&mut self, table: &Fib) {
+    /// Reads from the FIB which of this worker's interfaces have an ingress limit.
+    pub(super) fn load_limits(&mut self, table: &Fib) {
         for link in &self.links {
-            if let Some(rate) = self.rates.get_mut(usize::from(link.port.0)) {
-                *rate = table.port(link.port).and_then(|port| port.limits.to_pod);
+            if let Some(is_limited) = self.ingress_limits.get_mut(usize::from(link.port.0)) {
+                *is_limited = table.port(link.port).is_some_and(|port| port.limits.to_pod);
             }
         }
-    }
-
-    /// Suspends or resumes the bandwidth limits. They are suspended while an interface's queued
-    /// packets are drained. The change also affects the forwarding pipeline, which shares the same
-    /// limiter.
-    pub(super) fn suspend_limits(&self, suspended: bool) {
-        self.limiter.set_suspended(suspended);
     }
 
     /// Returns the start time of the current iteration of the worker's loop.
@@ -199,14 +177,6 @@ impl WorkerIo {
     /// Returns the port ID of the interface at index `link` in this worker's list of interfaces.
     pub(super) fn port(&self, link: usize) -> Option<PortId> {
         self.links.get(link).map(|l| l.port)
-    }
-
-    /// Returns whether a pod's egress bandwidth limit might not admit its next packet.
-    #[inline]
-    pub(super) fn is_throttled(&self, port: PortId, rate: &RateLimit, mtu: u16) -> bool {
-        !self
-            .limiter
-            .would_admit(port, PodDirection::FromPod, rate, mtu, self.now)
     }
 
     pub(super) fn link_count(&self) -> usize {
@@ -232,7 +202,7 @@ impl WorkerIo {
     #[inline]
     pub(super) fn io_link_index(&self, port: PortId) -> Option<usize> {
         let index = self.link_index(port)?;
-        if self.links.get(index).is_some_and(|link| link.uses_upcall) {
+        if self.links.get(index).is_some_and(|link| link.senders == 0) {
             return self.link_index(self.upcall_port);
         }
         Some(index)

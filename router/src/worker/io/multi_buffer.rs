@@ -1,7 +1,7 @@
 //! Copies a multi-buffer packet from its UMEM frames into one jumbo buffer, and back.
 //!
 //! The forwarding pipeline thus sees only contiguous packets. A jumbo buffer is free again as soon
-//! as its packet is queued, so a slow or rate-limited receiver cannot use them up.
+//! as its packet is queued, so a slow receiver cannot use them up.
 //!
 //! Multi-buffer packets need Linux 6.6 and copy mode: in zero-copy mode, the kernel can deliver
 //! part of a packet when the RX ring fills up.

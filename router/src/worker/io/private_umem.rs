@@ -34,11 +34,7 @@ impl PrivateUmem {
         };
         let xsk = Xsk::bind_private(&area.umem(), interface, queue, sizes)?;
         let pool = FramePool::without_jumbo_buffers(frames);
-        Ok((
-            xsk,
-            FillDepth::new(false, RX_FRAMES, 1),
-            Self { area, pool },
-        ))
+        Ok((xsk, FillDepth::new(RX_FRAMES, 1), Self { area, pool }))
     }
 
     /// Moves the socket's next packet to the worker's memory. It waits if that has no room.

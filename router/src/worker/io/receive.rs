@@ -183,7 +183,6 @@ impl WorkerIo {
         let visit = QueueSnapshot {
             now: self.now.0,
             drained: batch.drained,
-            limited: batch.any.then_some(batch.limited),
             filled: xsk.filled(),
             receiving: xsk.receiving(),
         };

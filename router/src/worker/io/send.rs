@@ -1,13 +1,11 @@
-//! Transmits packets, either on this worker's TX rings or by hand-off to another worker.
+//! Transmits packets, on this worker's TX rings or by hand-off to the worker of a memif client.
 
-use viaduct_fib::{PortId, RateLimit};
+use viaduct_fib::PortId;
 
 use super::private_umem::memory_of;
 use super::{ReceivedPacket, WorkerIo, multi_buffer};
 use crate::drop_reason::DropReason;
 use crate::frame::Frame;
-use crate::rate_limit::{BandwidthLimiter, PodDirection};
-use crate::tick::Tick;
 use crate::upcall;
 use crate::worker::handoff::HandoffPacket;
 use crate::xsk::{UmemPacket, Xsk};
@@ -15,24 +13,6 @@ use crate::xsk::{UmemPacket, Xsk};
 /// The number of packets from other workers that a worker queues before it flushes its TX rings.
 /// The value is half the size of a pod's TX ring.
 const HANDOFF_FLUSH_BATCH: usize = 256;
-
-/// Flushes a TX ring, sending only as many packets as `rate` allows. If `rate` is set, returns
-/// whether the limit admitted any packet. Otherwise, returns whether the kernel accepted all queued
-/// packets.
-fn flush_queue(
-    xsk: &mut Xsk,
-    port: PortId,
-    rate: Option<&RateLimit>,
-    limiter: &BandwidthLimiter,
-    now: Tick,
-) -> bool {
-    match rate {
-        None => xsk.flush(),
-        Some(rate) => xsk.flush_admitted(|bytes| {
-            limiter.admit(port, PodDirection::ToPod, Some(rate), bytes, now)
-        }),
-    }
-}
 
 impl WorkerIo {
     /// Runs `work` on a packet's frame. Returns `None` if the packet lies outside its frame, but
@@ -58,25 +38,18 @@ impl WorkerIo {
         Some(self.area.empty(free.pop()?))
     }
 
-    /// Queues a packet for transmission on the port `to`, or hands the packet off to another
-    /// worker. Drops the packet if neither is possible.
+    /// Sends a packet to the port `to`, or to its memif client.
     #[inline]
     pub(in crate::worker) fn send(&mut self, to: PortId, received: ReceivedPacket) {
-        if let Some(received) = self.send_to_memif(to, received)
-            && let Err(received) = self.transmit(to, received)
-        {
-            let link = self.link_index(to).and_then(|at| self.links.get(at));
-            self.hand_off(link.map(|it| it.tx_delegate), to, received);
+        if let Some(received) = self.send_to_memif(to, received) {
+            self.transmit(to, received);
         }
     }
 
     /// Queues a packet on one of the port's TX rings. The ring is chosen by the index of the RX
     /// queue on which the packet arrived. Drops the packet if the ring is full.
-    ///
-    /// # Errors
-    /// Returns the packet if this worker has no TX queue for the port.
     #[inline]
-    fn transmit(&mut self, to: PortId, received: ReceivedPacket) -> Result<(), ReceivedPacket> {
+    fn transmit(&mut self, to: PortId, received: ReceivedPacket) {
         let queue = received.queue;
         let index = self.io_link_index(to);
         let link = index.and_then(|at| self.links.get_mut(at));
@@ -86,7 +59,7 @@ impl WorkerIo {
             Some((l.queues.get_mut(queue)?, l.private.get_mut(queue)))
         });
         let Some((xsk, private)) = xsk else {
-            return Err(received);
+            return self.drop_packet(received.ingress, DropReason::UnknownPort, received.packet);
         };
         let ReceivedPacket {
             mut packet,
@@ -102,19 +75,15 @@ impl WorkerIo {
             debug_assert!(tagged.is_some(), "it has been edited before");
         }
         let first = !xsk.has_unpublished();
-        let mut reason = DropReason::TxRingFull;
+        let reason = DropReason::TxRingFull;
         let needs_copy = matches!(private, Some(Some(_))) || self.area.is_jumbo(&packet);
         let (area, pool) = memory_of(private, &self.area, &mut self.pool);
         let descriptors = multi_buffer::descriptors(area, len);
         if !xsk.has_room(descriptors) {
             // Try to make room by flushing now instead of at the end of the iteration.
             pool.reap_completions(xsk, area);
-            let rate = self.rates.get(usize::from(to.0)).copied().flatten();
             if !xsk.is_stuck() {
-                flush_queue(xsk, to, rate.as_ref(), &self.limiter, self.now);
-            }
-            if rate.is_some() && xsk.has_unpublished() {
-                reason = DropReason::RateToPod;
+                xsk.flush();
             }
         }
         let queued = if !needs_copy {
@@ -133,12 +102,10 @@ impl WorkerIo {
             Err((reason, packet))
         };
         if let Err((reason, packet)) = queued {
-            self.drop_packet(ingress, reason, packet);
-            return Ok(());
+            return self.drop_packet(ingress, reason, packet);
         }
         self.destinations = self.destinations.saturating_add(usize::from(first));
         self.count_sent(to, len);
-        Ok(())
     }
 
     /// Returns a packet to the tc programs of its ingress interface, which count it. It follows
@@ -176,15 +143,12 @@ impl WorkerIo {
 
     /// Passes a packet to another worker, which transmits the packet on the port `to` on behalf of
     /// this worker.
-    pub(super) fn hand_off(&mut self, via: Option<usize>, to: PortId, received: ReceivedPacket) {
+    pub(super) fn hand_off(&mut self, via: usize, to: PortId, received: ReceivedPacket) {
         let ReceivedPacket {
             mut packet,
             ingress,
             ..
         } = received;
-        let Some(via) = via else {
-            return self.drop_packet(ingress, DropReason::UnknownPort, packet);
-        };
         let frame = self.area.frame(&mut packet);
         if !frame.is_some_and(|mut f| self.handoff.send(via, f.packet(), ingress, to)) {
             return self.drop_packet(ingress, DropReason::HandoffFull, packet);
@@ -222,22 +186,16 @@ impl WorkerIo {
         };
         // No headroom is needed, because the packet already has all its headers.
         let copied = self.edit(&mut packet, |frame| frame.replace(handed.packet()));
-        // The queue index is irrelevant: a worker that receives hand-offs has one queue on the
-        // port.
+        if copied.flatten().is_none() {
+            return self.drop_packet(ingress, DropReason::UnknownPort, packet);
+        }
         let received = ReceivedPacket {
             packet,
             ingress,
             queue: 0,
             admission: None,
         };
-        let sent = match copied.flatten() {
-            Some(()) => (self.send_to_memif(handed.egress, received))
-                .map_or(Ok(()), |it| self.transmit(handed.egress, it)),
-            None => Err(received),
-        };
-        if let Err(ReceivedPacket { packet, .. }) = sent {
-            self.drop_packet(ingress, DropReason::UnknownPort, packet);
-        }
+        self.send(handed.egress, received);
     }
 
     /// Wakes the workers to which this worker has handed packets, and flushes all of this worker's
@@ -247,8 +205,6 @@ impl WorkerIo {
         self.flush_memif();
         let mut sent = false;
         for link in &mut self.links {
-            let rate = self.rates.get(usize::from(link.port.0));
-            let rate = rate.and_then(Option::as_ref);
             for (queue, xsk) in link.queues.iter_mut().enumerate() {
                 if !xsk.has_unsent() {
                     continue;
@@ -258,16 +214,16 @@ impl WorkerIo {
                     let (area, pool) = memory_of(private, &self.area, &mut self.pool);
                     pool.reap_completions(xsk, area);
                 }
-                sent |= flush_queue(xsk, link.port, rate, &self.limiter, self.now);
+                sent |= xsk.flush();
             }
         }
         sent
     }
 
-    /// Returns whether packets are still queued for a rate-limited pod or a busy device.
+    /// Returns whether packets are still queued for a busy device.
     pub(in crate::worker) fn has_pending_tx(&mut self) -> bool {
         let mut queues = self.links.iter_mut().flat_map(|link| &mut link.queues);
-        queues.any(|xsk| xsk.has_unpublished() || xsk.has_unsent())
+        queues.any(Xsk::has_unsent)
     }
 
     /// Counts a packet as dropped and frees its UMEM frame.

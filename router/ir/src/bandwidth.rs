@@ -12,3 +12,14 @@ pub struct Policer {
     /// The size of the token bucket.
     pub burst_bytes: u32,
 }
+
+/// The veth pair whose qdisc enforces a pod's egress limit, in a network without a kernel fallback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shaper {
+    /// The host's end of the pod's interface.
+    pub ifindex: u32,
+    /// The ifindex of the shaper's end that has the qdisc.
+    pub device: u32,
+    /// The MAC of that end.
+    pub mac: [u8; 6],
+}

@@ -1,8 +1,8 @@
-//! Writes the maps of the policers that stand in for missing qdiscs (`router/bpf/tc/policer.h`).
+//! Writes the maps of the shapers and policers (`router/bpf/tc/bandwidth.h`).
 
 use std::collections::BTreeMap;
 
-use viaduct_ir::Policer;
+use viaduct_ir::{Policer, Shaper};
 
 use super::BpfDatapath;
 use super::attach::AttachPoint::{TcEgress, TcIngress};
@@ -16,7 +16,35 @@ pub(super) type PolicerRate = [u64; 2];
 /// `struct policer_state`: a time, and the number of drops.
 pub(super) type PolicerState = [u64; 2];
 
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ShaperEntry {
+    ifindex: u32,
+    mac: [u8; 6],
+    zero: [u8; 2],
+}
+bpf_struct! { ShaperEntry = shaper { ifindex, mac, zero } }
+
 impl BpfDatapath {
+    /// Replaces the shapers, and returns for each whether its pod's tc program is attached.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be updated.
+    pub fn set_shapers(&mut self, shapers: &[Shaper]) -> Result<Vec<bool>, RouterError> {
+        let entries = shapers.iter().map(|shaper| {
+            let entry = ShaperEntry {
+                ifindex: shaper.device,
+                mac: shaper.mac,
+                zero: [0; 2],
+            };
+            (shaper.ifindex, entry)
+        });
+        let doing = "cannot update the pods' shapers";
+        self.maps.shapers.replace(entries.collect(), doing)?;
+        let is_attached = |it: &Shaper| self.links.contains_key(&(TcIngress, it.ifindex));
+        Ok(shapers.iter().map(is_attached).collect())
+    }
+
     /// Replaces the policers, and returns the number of packets that each has dropped, or `None`
     /// for one whose tc program is not attached.
     ///
