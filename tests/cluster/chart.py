@@ -92,7 +92,6 @@ REJECTED = {
     "afXdp.enabled=true,config.ebpf.fast_path=false": "excludes config.ebpf.fast_path",
     "afXdp.workers=2,config.workers.count=3": "afXdp.workers and config.workers.count",
     "afXdp.enabled=true,config.workers.cpus={2,3}": "one CPU per worker",
-    "config.underlay.hook=tc,config.underlay.queues=4": "set afXdp.enabled",
 }
 # The values that need the underlay's tc programs.
 NEED_TC = (
@@ -101,10 +100,6 @@ NEED_TC = (
     "config.underlay.big_tcp=true",
     "services.enabled=true,config.kubernetes.fast_node_ports=true",
 )
-REJECTED |= {
-    f"config.underlay.{key},{other}": "set afXdp.enabled"
-    for key, other in itertools.product(("hook=xdp", "xdp=native", "queues=4"), NEED_TC)
-}
 # The agent's CPU and memory requests with afXdp.enabled and each of these values.
 AF_XDP_REQUESTS = {
     "afXdp.workers=1": [1, "426Mi"],
@@ -389,9 +384,13 @@ def af_xdp_is_rendered():
 
 
 def af_xdp_is_accepted():
-    """Has the agent parse the switch with each value for which the chart recommends it."""
-    switch = "afXdp.enabled=true,afXdp.workers=2,afXdp.podQueues=2,afXdp.annotationNamespaces={shop}"
-    return [f"{it}: {error}" for it in NEED_TC for error in config_errors(configuration(render(switch, it)))]
+    """Has the agent parse each setting that selects XDP with each value that needs the tc programs."""
+    switches = (
+        "afXdp.enabled=true,afXdp.workers=2,afXdp.podQueues=2,afXdp.annotationNamespaces={shop}",
+        "config.underlay.hook=xdp,config.ebpf.pods=xsk",
+    )
+    pairs = itertools.product(switches, NEED_TC)
+    return [f"{it}: {error}" for it in pairs for error in config_errors(configuration(render(*it)))]
 
 
 def af_xdp_raises_requests():

@@ -238,11 +238,7 @@ fn deny_rules_cover_the_granted_sources_of_a_pod() {
 #[test]
 fn grants_hold_in_the_other_attach_modes() {
     let more = format!("policies = true\nservices = true\n{}", grant("veth-vpn"));
-    for hooks in [
-        TestAttachMode::Tc,
-        TestAttachMode::Xdp,
-        TestAttachMode::AfXdp,
-    ] {
+    for hooks in [TestAttachMode::Tc, TestAttachMode::AfXdp] {
         check_grant(TopologyBuilder::new().start(PODS, &setup(&more, Some(hooks))));
     }
 }
