@@ -29,7 +29,6 @@ use crate::flows::FlowsHandle;
 use crate::gossip::announcer::GOSSIP_STOPPED;
 use crate::gossip::peers::has_configured_peers;
 use crate::orchestrator::StateSnapshot;
-use crate::policy::{self, PolicyView};
 use crate::report::{self, not_ready, route_origins};
 use crate::{doctor, preflight};
 
@@ -87,18 +86,18 @@ impl ControlHandler {
             Request::Services(name) => to_json(&services(&state, name.as_deref())?),
             Request::Explain(request) => to_json(&self.explain(state, request).await?),
             Request::PolicyWhy(connection) => {
-                let (view, domains) = (policy_view(&state)?, state.domains.as_deref());
+                let (view, domains) = (state.policy_view()?, state.domains.as_deref());
                 let secondary = report::explain_secondary(&state.desired, &connection);
                 to_json(&secondary.map_or_else(|| view.explain(&connection, domains, None), Ok)?)
             }
             Request::PolicyCheck(policies) => {
-                let view = policy_view(&state)?;
+                let view = state.policy_view()?;
                 // The comparison may take a second in a large cluster.
                 let check = spawn_blocking(move || report::check_policies(&view, &policies));
                 to_json(&check.await.context("the policy comparison failed")??)
             }
             Request::TrafficCheck(policies) => {
-                let view = policy_view(&state)?;
+                let view = state.policy_view()?;
                 let flows = self.flows()?.clone();
                 let check = spawn_blocking(move || {
                     let history = flows.history(24 * 3600);
@@ -209,7 +208,7 @@ impl ControlHandler {
         let handler = self.clone();
         // Evaluating policy selectors can be slow in a large cluster.
         let explanation = spawn_blocking(move || {
-            let policies = policy_view(&state);
+            let policies = state.policy_view();
             let inputs = ExplainInputs {
                 view: &handler.view(&state),
                 tables: &handler.tables,
@@ -247,10 +246,6 @@ impl ControlHandler {
         });
         diagnosis.await.context("the doctor checks failed to run")
     }
-}
-
-fn policy_view(state: &StateSnapshot) -> anyhow::Result<PolicyView> {
-    policy::policy_view(&state.desired, &state.merged, state.cluster.as_ref())
 }
 
 /// Lists the Services that match `name`, or all Services if `name` is `None`.

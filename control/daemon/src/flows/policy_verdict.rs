@@ -15,7 +15,7 @@ use super::domain_names::NameList;
 use super::endpoint::FlowEndpoint;
 use crate::ipcache::is_same_state;
 use crate::orchestrator::StateSnapshot;
-use crate::policy::{PolicyView, policy_view};
+use crate::policy::PolicyView;
 
 /// The minimum time for which a snapshot of the policy state is used before it is rebuilt. A large
 /// cluster changes constantly, and rebuilding the snapshot can be slow.
@@ -103,7 +103,7 @@ impl FlowPolicyEvaluator {
         self.budget = self.budget.checked_sub(1)?;
         if self.built_from.is_none() {
             self.built_from = Some((state.clone(), Instant::now()));
-            let view = policy_view(&state.desired, &state.merged, state.cluster.as_ref()).ok();
+            let view = state.policy_view().ok();
             self.audited = (view.as_deref())
                 .filter(|it| it.has_audit_policies())
                 .cloned();

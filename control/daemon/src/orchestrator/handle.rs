@@ -15,6 +15,7 @@ use viaduct_model::{ObjectName, Objects, Pod};
 use crate::domains::DomainPolicies;
 use crate::egress::EgressState;
 use crate::load_balancer::AssignedServices;
+use crate::policy::{PolicyView, policy_view};
 use crate::state::checkpoint::ContainerRecord;
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
@@ -45,6 +46,13 @@ pub(crate) struct StateSnapshot {
     pub(crate) unsaved: Option<Arc<str>>,
     /// The errors of the last reload.
     pub(crate) reload_errors: Arc<[String]>,
+}
+
+impl StateSnapshot {
+    /// Returns the view of the cluster against which this node evaluates network policies.
+    pub(crate) fn policy_view(&self) -> anyhow::Result<PolicyView> {
+        policy_view(&self.desired, &self.merged, self.cluster.as_ref())
+    }
 }
 
 /// A request to change this node's pods or routes.

@@ -23,7 +23,6 @@ use viaduct_ir::{Service, Services};
 
 use crate::control_socket::handlers::ControlHandler;
 use crate::orchestrator::StateSnapshot;
-use crate::policy::policy_view;
 use crate::report::{self, AgentSnapshot, NodeRates, PodRates};
 use crate::util::ttl_cache::TtlCache;
 
@@ -161,7 +160,7 @@ impl PageContents {
             let state = self.handlers.orchestrator.state();
             // This can take a second in a large cluster.
             let found = spawn_blocking(move || {
-                let cluster = policy_view(&state.desired, &state.merged, state.cluster.as_ref())?;
+                let cluster = state.policy_view()?;
                 report::matrix(&cluster).map(|matrix| to_json(&matrix))
             });
             let found = found.await.map_err(Into::into).flatten();
