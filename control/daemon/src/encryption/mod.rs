@@ -278,10 +278,10 @@ impl EncryptionManager {
             };
             let state = states.borrow_and_update().clone();
             let inputs = PlanInputs {
-                desired: state.desired,
-                merged: state.merged,
-                cluster: state.cluster.map(|it| it.cluster),
-                services: state.services,
+                desired: Arc::clone(&state.desired),
+                merged: Arc::clone(&state.merged),
+                cluster: state.cluster.as_ref().map(|it| Arc::clone(&it.cluster)),
+                services: state.services.clone(),
                 gossip: gossip.as_mut().map(|it| it.borrow_and_update().clone()),
             };
             let has_changed = applied.as_ref().is_none_or(|it| !it.is_same(&inputs));
