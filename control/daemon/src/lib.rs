@@ -1,8 +1,8 @@
 //! The Viaduct agent: connects the control plane (`control/`) to the datapath (`router/`).
 //!
 //! Start reading at [`run::run`], which starts every task. Then read `orchestrator`: its
-//! `Orchestrator` owns the desired state (`state::desired::DesiredState`), applies one change at a
-//! time, and publishes each result as a `StateSnapshot`. Requests arrive at
+//! `Orchestrator` owns the desired state (`state::desired::DesiredState`), derives and applies one
+//! `NodePlan` at a time, and publishes each as a `StateSnapshot`. Requests arrive at
 //! `control_socket::handlers::ControlHandler`, and [`report`] builds the replies. The `viaduct-cli`
 //! crate renders them as text. A new feature implements the traits in `features`.
 //!

@@ -28,7 +28,6 @@ use viaduct_model::egress::EgressPolicy;
 use viaduct_model::{Cluster, Node, Objects, PodSubset, Problem, in_namespace};
 use viaduct_reconciler::egress::{EgressPlan, TunnelEnd};
 
-use self::addresses::HostAddresses;
 pub(crate) use self::claims::Claims;
 use self::election::{Election, Holder, View};
 use self::nodes::Channel;
@@ -41,6 +40,7 @@ use self::store::Stored;
 use crate::load_balancer::{AssignedServices, JOIN_DELAYS, is_in_pool};
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
+use crate::util::host_addresses::HostAddresses;
 
 /// How long a slot may lack a node before that is reported. A failover takes less.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
@@ -83,7 +83,9 @@ pub(crate) struct Sources<'a> {
     pub(crate) cluster: &'a ClusterState,
     pub(crate) assigned: &'a AssignedServices,
     pub(crate) gossip: Option<&'a GossipNodes>,
+    pub(crate) host: &'a HostAddresses,
     pub(crate) has_underlay: bool,
+    pub(crate) now: Instant,
 }
 
 type SlotInputs = (
@@ -122,15 +124,15 @@ pub(crate) fn state_path(runtime: &RuntimeConfig, node: &str) -> PathBuf {
 }
 
 impl Egress {
-    /// Loads the previous agent's state. Returns `None` if egress IPs are off.
-    pub(crate) fn load(config: &Config) -> Option<Self> {
+    /// Loads the previous agent's state.
+    pub(crate) fn load(config: &Config) -> Self {
         let path = state_path(&config.runtime, &config.node.name);
-        if !config.egress_gateways {
-            let _ = std::fs::remove_file(path);
-            return None;
-        }
         let stored = Stored::read(&path);
-        Some(Self {
+        let state = EgressState {
+            claims: stored.claims.clone(),
+            ..EgressState::default()
+        };
+        Self {
             path,
             saved: stored.clone(),
             stored,
@@ -144,13 +146,8 @@ impl Egress {
             probes: Probes::default(),
             unserved: BTreeMap::new(),
             plan_inputs: None,
-            state: Arc::default(),
-        })
-    }
-
-    /// Returns this node's claims.
-    pub(crate) const fn claims(&self) -> &Claims {
-        &self.stored.claims
+            state: Arc::new(state),
+        }
     }
 
     /// Returns the result of the last update.
@@ -170,7 +167,7 @@ impl Egress {
         self.update_slots(sources);
         let is_member = sources.merged.exclusion.is_none();
         let able = if is_member {
-            self.able(config)
+            self.able(config, sources.host)
         } else {
             BTreeMap::new()
         };
@@ -196,7 +193,7 @@ impl Egress {
             }
             (state.decisions, state.gateways) = (decisions, self.gateways(&inputs.holders));
         }
-        state.problems = self.problems(&inputs.holders);
+        state.problems = self.problems(&inputs.holders, sources.now);
         self.plan_inputs = Some(inputs);
         state.claims = self.stored.claims.clone();
         let rivals = self.election.rivals.iter();
@@ -243,18 +240,18 @@ impl Egress {
     }
 
     /// Returns the addresses with which this node could serve each slot.
-    fn able(&self, config: &Config) -> BTreeMap<SlotId, Vec<IpAddr>> {
+    fn able(&self, config: &Config, host: &HostAddresses) -> BTreeMap<SlotId, Vec<IpAddr>> {
         let is_floating = |it| is_in_pool(config.load_balancer.as_ref(), it);
-        let (mut host, mut able) = (None, BTreeMap::new());
+        let mut able = BTreeMap::new();
         let all = self.slots.all.iter();
         for (id, slot) in all.filter(|it| it.1.candidates.contains(&config.node.name)) {
-            let addresses = slot.floating.map(|it| vec![it]).or_else(|| {
-                match host.get_or_insert_with(|| HostAddresses::read(is_floating)) {
-                    Ok(host) => Some(host.of(&slot.source)),
-                    Err(_) => self.plan_inputs.as_ref()?.able.get(id).cloned(),
-                }
-            });
-            able.extend(addresses.filter(|it| !it.is_empty()).map(|it| (*id, it)));
+            let addresses = match slot.floating {
+                Some(ip) => vec![ip],
+                None => addresses::of_source(&slot.source, host, is_floating),
+            };
+            if !addresses.is_empty() {
+                able.insert(*id, addresses);
+            }
         }
         able
     }
@@ -273,11 +270,11 @@ impl Egress {
         let together = losses.filter(|it| Some(*it + SIMULTANEOUS) > last).count();
         let is_cut_off = !has_peer && together > 1 && !self.election.rivals.is_empty();
         if is_cut_off || !sources.has_underlay || sources.merged.exclusion.is_some() {
-            self.joined = Instant::now();
+            self.joined = sources.now;
         }
         self.has_contact = has_peer || (self.has_contact && !is_cut_off && sources.has_underlay);
         let is_alone = !self.has_contact && !self.tunnels.is_empty();
-        self.joined.elapsed() >= JOIN_DELAYS[usize::from(is_alone)]
+        sources.now >= self.joined + JOIN_DELAYS[usize::from(is_alone)]
     }
 
     fn elect(
@@ -305,7 +302,7 @@ impl Egress {
             is_live: &|it| channel.is_live(it),
             is_down: &|it| !channel.is_live(it) && is_silent(it),
             may_claim,
-            now: Instant::now(),
+            now: sources.now,
         };
         let holders = (self.election).run(&self.slots, &mut self.stored.claims, &view);
         let is_watched = |id: &SlotId| {
@@ -333,18 +330,13 @@ impl Egress {
         all.collect()
     }
 
-    fn problems(&mut self, holders: &BTreeMap<SlotId, Holder>) -> Vec<Problem> {
+    fn problems(&mut self, holders: &BTreeMap<SlotId, Holder>, now: Instant) -> Vec<Problem> {
         let unserved = self.slots.all.keys().filter(|it| !holders.contains_key(it));
-        let since = |id: &SlotId| {
-            (
-                *id,
-                self.unserved.get(id).copied().unwrap_or_else(Instant::now),
-            )
-        };
+        let since = |id: &SlotId| (*id, self.unserved.get(id).copied().unwrap_or(now));
         self.unserved = unserved.map(since).collect();
         let mut all = self.slots.problems.clone();
         for policy in &self.slots.policies {
-            let lacks = policy.slots.iter().filter_map(|it| self.lack(*it));
+            let lacks = policy.slots.iter().filter_map(|it| self.lack(*it, now));
             for (cause, fix) in lacks.chain(lacking_family(policy, holders)) {
                 let object = policy.object.reference(&policy.name);
                 let effect = "traffic that no other gateway of the policy can take is dropped";
@@ -361,13 +353,13 @@ impl Egress {
     }
 
     /// Returns the cause and the fix, if a slot has no holder.
-    fn lack(&self, id: SlotId) -> Option<(String, &'static str)> {
+    fn lack(&self, id: SlotId, now: Instant) -> Option<(String, &'static str)> {
         let (since, slot) = (self.unserved.get(&id)?, self.slots.all.get(&id)?);
         if slot.candidates.is_empty() {
             let cause = "the nodeSelector selects no node".to_owned();
             return Some((cause, "label a node, or correct the selector"));
         }
-        (since.elapsed() >= REPORT_DELAY).then(|| match slot.floating {
+        (now >= *since + REPORT_DELAY).then(|| match slot.floating {
             Some(ip) => (
                 format!("no selected node is up to hold {ip}"),
                 "start or select a node",

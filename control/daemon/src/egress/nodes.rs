@@ -35,7 +35,7 @@ pub(super) fn tunnels(
 
 /// Returns the egress IPs that live nodes advertise as theirs, and those of this node's `own` claims.
 pub(crate) fn held_ips(
-    own: Option<&Claims>,
+    own: &Claims,
     gossip: Option<&GossipNodes>,
     cluster: &Cluster,
 ) -> BTreeSet<IpAddr> {
@@ -45,7 +45,7 @@ pub(crate) fn held_ips(
     let channel = gossip.map_or(Channel::Nodes(cluster), Channel::Gossip);
     let all = channel.claims("").into_iter();
     let live = all.filter(|(node, _)| channel.is_live(node));
-    let claims = live.map(|(_, claims)| claims).chain(own.cloned());
+    let claims = live.map(|(_, claims)| claims).chain([own.clone()]);
     let claims = claims.flat_map(|it| it.0.into_values());
     claims.flat_map(|it| it.addresses).collect()
 }

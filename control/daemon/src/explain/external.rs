@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind};
 use viaduct_config::NetworkConfig;
 use viaduct_fib::PortId;
@@ -21,6 +20,7 @@ use super::context::ExplainCase;
 use super::directory::{EndpointDirectory, EndpointLocation};
 use super::service::ServiceMatch;
 use super::{ExplainInputs, ExplainTarget, FrameSimulation, INITIAL_TTL, PacketTemplate};
+use crate::util::host_addresses::HostAddresses;
 
 /// Explains the first packet of an external client's connection to a Service.
 ///
@@ -279,12 +279,8 @@ impl ExternalCase<'_> {
 
 /// Returns whether an interface other than `underlay` and loopback has `address`.
 fn is_on_other_nic(address: IpAddr, underlay: &str) -> bool {
-    let all = getifaddrs().into_iter().flatten();
-    let others = all.filter(|it| ![underlay, "lo"].contains(&it.interface_name.as_str()));
-    others.filter_map(|it| it.address).any(|it| match address {
-        IpAddr::V4(ip) => it.as_sockaddr_in().is_some_and(|it| it.ip() == ip),
-        IpAddr::V6(ip) => it.as_sockaddr_in6().is_some_and(|it| it.ip() == ip),
-    })
+    let mut all = HostAddresses::read().unwrap_or_default().all.into_iter();
+    all.any(|it| it.ip == address && it.label != underlay && it.label != "lo")
 }
 
 pub(super) fn passed(kind: StepKind, text: String) -> Step {

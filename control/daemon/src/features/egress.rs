@@ -1,5 +1,5 @@
-//! Egress IPs as a [`Feature`]. The orchestrator elects the gateways. This part announces the IPs
-//! that the node holds, and maintains conntrack.
+//! Egress IPs as a [`Feature`]. Each plan elects the gateways. A task announces the IPs that the
+//! node holds, and maintains conntrack.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -18,10 +18,10 @@ use viaduct_netlink::{delete_marked_connections, failed_conntrack_insertions};
 use viaduct_nftables::query::dynamic_sets;
 use viaduct_reconciler::egress::{STALE_BIT, STALE_SET};
 
-use super::{Cleanup, Context, Feature, FeatureStatus, Health};
-use crate::egress::{EgressState, state_path};
+use super::{Cleanup, Context, Declaration, Feature, FeatureStatus, Health};
+use crate::egress::{Egress, EgressState, Sources, state_path};
 use crate::exposition::Metrics;
-use crate::orchestrator::StateSnapshot;
+use crate::orchestrator::{FeaturePlanner, Inputs, NodePlan, StateSnapshot};
 use crate::problem::{NodeProblem, Subject};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,6 +29,47 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a lack of source ports is reported.
 const EXHAUSTION_MEMORY: Duration = Duration::from_secs(60);
+/// The interval between elections while a gateway may be failing.
+const FAILOVER_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) const DECLARATION: Declaration = Declaration {
+    name: "egress_gateways",
+    is_on: |config| config.egress_gateways,
+    watch: |options| options.egress_gateways = true,
+    planner: |config| Box::new(Egress::load(config)),
+};
+
+impl FeaturePlanner for Egress {
+    fn restore(&self, plan: &mut NodePlan) {
+        add_to_plan(self.state(), plan);
+    }
+
+    fn plan(&mut self, inputs: &Inputs, now: Instant, plan: &mut NodePlan) {
+        let Some(cluster) = &plan.cluster else { return };
+        let state = self.update(&Sources {
+            desired: &inputs.desired,
+            next: inputs.next.as_deref(),
+            merged: &plan.merged,
+            cluster,
+            assigned: &plan.assigned,
+            gossip: inputs.gossip.as_deref(),
+            host: &inputs.host,
+            has_underlay: inputs.has_underlay,
+            now,
+        });
+        add_to_plan(state, plan);
+        if self.is_waiting() {
+            plan.deadline = Some(now + FAILOVER_INTERVAL);
+        }
+    }
+}
+
+fn add_to_plan(state: Arc<EgressState>, plan: &mut NodePlan) {
+    let claims = state.claims.to_network();
+    plan.record_parts.insert("egress IPs", claims);
+    plan.egress_rules = Some(Arc::clone(&state.plan));
+    plan.egress = state;
+}
 
 #[derive(Clone, Default)]
 struct EgressStatus {
@@ -46,12 +87,14 @@ impl Feature for EgressIps {
     fn run<'a>(&'a self, context: &'a Context<'_>) -> LocalBoxFuture<'a, Infallible> {
         Box::pin(async {
             let desired = Arc::clone(&context.states.borrow().desired);
-            if !desired.config().egress_gateways {
+            let config = desired.config();
+            if !config.egress_gateways {
+                let _ = std::fs::remove_file(state_path(&config.runtime, &config.node.name));
                 return pending().await;
             }
             tokio::select! {
                 never = self.announce(context.states.clone()) => never,
-                never = self.maintain_conntrack(&desired.config().node.name) => never,
+                never = self.maintain_conntrack(&config.node.name) => never,
             }
         })
     }
@@ -174,9 +217,7 @@ impl FeatureStatus for EgressStatus {
     }
 
     fn describe(&self, config: &Config, status: &mut Status) {
-        let is_on = config.egress_gateways;
-        status.features.insert("egress_gateways".to_owned(), is_on);
-        status.egress = is_on.then(|| status::Egress {
+        status.egress = config.egress_gateways.then(|| status::Egress {
             gateways: self.state.gateways.to_vec(),
             exhausted_ports: self.exhausted,
         });

@@ -1,13 +1,17 @@
 //! The interface between the agent and its optional features.
 //!
-//! Each submodule implements [`Feature`] and [`FeatureStatus`] for one feature, whose logic is in a
-//! lower layer. To add one, list it in [`Features::new`] and [`cleanups`]. The agent then runs it,
-//! stops it, and includes it in the status, the readiness, the Events and the metrics.
+//! Each submodule connects one feature, whose logic is in a lower layer:
+//!
+//! - A feature that watches objects or installs rules has a [`Declaration`], listed in [`DECLARED`].
+//! - A feature with a task or a status implements [`Feature`] and [`FeatureStatus`], and is listed in
+//!   [`Features::new`] and [`cleanups`]. The agent then runs it, stops it, and includes it in the
+//!   status, the readiness, the Events and the metrics.
 
 mod bgp;
 mod dns;
 mod domains;
 mod egress;
+mod host_policies;
 mod host_ports;
 mod load_balancer;
 
@@ -20,7 +24,7 @@ use tokio::sync::watch;
 use viaduct_api::status::Status;
 use viaduct_config::{Config, RuntimeConfig};
 use viaduct_gossip::GossipHandle;
-use viaduct_kubernetes::EventProblem;
+use viaduct_kubernetes::{EventProblem, WatchOptions};
 use viaduct_model::Problem;
 use viaduct_netlink::Kernel;
 use viaduct_reconciler::{AgentHandle, StatusHandle};
@@ -35,12 +39,50 @@ use crate::datapath::shared_router::SharedRouter;
 use crate::dns::NodeLocalDns;
 use crate::domains::DomainPolicies;
 use crate::exposition::Metrics;
+use crate::kubernetes::cluster;
 use crate::load_balancer::attraction::Departure;
-use crate::orchestrator::StateSnapshot;
+use crate::orchestrator::{FeaturePlanner, StateSnapshot};
 use crate::problem::NodeProblem;
 use crate::services::l2_announcer::L2AnnouncerStatus;
 use crate::services::maps::ServiceMaps;
 use crate::table_usage::TableUsage;
+
+/// A feature's switch, watches and rules.
+struct Declaration {
+    /// The feature's name in `viaduct status`.
+    name: &'static str,
+    /// Reads the switch, which a reload cannot change. The other functions run only if it is on.
+    is_on: fn(&Config) -> bool,
+    /// Adds the kinds of objects that the feature needs.
+    watch: fn(&mut WatchOptions),
+    /// Creates the stages that add the feature's rules to each plan.
+    planner: fn(&Config) -> Box<dyn FeaturePlanner>,
+}
+
+/// The declared features, in the order in which they plan.
+static DECLARED: &[Declaration] = &[egress::DECLARATION, host_policies::DECLARATION];
+
+fn enabled(config: &Config) -> impl Iterator<Item = &'static Declaration> {
+    DECLARED.iter().filter(|it| (it.is_on)(config))
+}
+
+/// Returns the name of each declared feature, and whether it is on.
+pub(crate) fn switches(config: &Config) -> impl Iterator<Item = (&'static str, bool)> {
+    DECLARED.iter().map(|it| (it.name, (it.is_on)(config)))
+}
+
+/// Returns the options for watching the cluster, or `None` without `[kubernetes]`.
+pub(crate) fn watch_options(config: &Config) -> Option<WatchOptions> {
+    let mut options = cluster::options(config)?;
+    for feature in enabled(config) {
+        (feature.watch)(&mut options);
+    }
+    Some(options)
+}
+
+pub(crate) fn planners(config: &Config) -> Vec<Box<dyn FeaturePlanner>> {
+    enabled(config).map(|it| (it.planner)(config)).collect()
+}
 
 /// The life cycle of a feature. The agent calls it even if the feature is off, because a reload may
 /// turn it on, and a previous agent may have left state.

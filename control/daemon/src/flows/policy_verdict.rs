@@ -13,7 +13,6 @@ use viaduct_policy::{Connection, Direction, PolicyEvaluation};
 
 use super::domain_names::NameList;
 use super::endpoint::FlowEndpoint;
-use crate::ipcache::is_same_state;
 use crate::orchestrator::StateSnapshot;
 use crate::policy::PolicyView;
 
@@ -72,7 +71,7 @@ impl FlowPolicyEvaluator {
         self.budget = MAX_EVALUATIONS_PER_POLL;
         let of = self.built_from.as_ref();
         if of.is_some_and(|(of, since)| {
-            since.elapsed() >= MIN_SNAPSHOT_AGE && !is_same_state(of, state)
+            since.elapsed() >= MIN_SNAPSHOT_AGE && !Arc::ptr_eq(&of.plan, &state.plan)
         }) {
             *self = Self {
                 budget: MAX_EVALUATIONS_PER_POLL,
@@ -140,7 +139,7 @@ impl FlowPolicyEvaluator {
             && self
                 .built_from
                 .iter()
-                .any(|it| !is_same_state(&it.0, state))
+                .any(|it| !Arc::ptr_eq(&it.0.plan, &state.plan))
         {
             return None;
         }

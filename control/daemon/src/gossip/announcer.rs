@@ -1,6 +1,7 @@
 //! Advertises this node by gossip, and updates the advertisement when the configuration or the
 //! underlay addresses change.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::Context;
@@ -15,6 +16,10 @@ use crate::advertisement::Advertisement;
 /// The error message that is returned for requests made after the gossip task has exited.
 pub(crate) const GOSSIP_STOPPED: &str = "gossip has stopped";
 
+/// The data that features add to this node's gossip record, each encoded as a network. The key names
+/// the data in the log.
+pub(crate) type RecordParts = BTreeMap<&'static str, Option<NetworkPart>>;
+
 /// Publishes this node's gossip record and its pods, skipping updates that change nothing.
 pub(crate) struct NodeAdvertiser {
     /// The handle to the gossip task. It is `None` if the configuration has no `[gossip]` section,
@@ -27,21 +32,18 @@ pub(crate) struct NodeAdvertiser {
     last_announcement: Option<Announcement>,
     /// The last list of pods that this advertiser published.
     pods: Option<Vec<PodGroup>>,
-    /// This node's leases of load-balancer IPs. The node's gossip record has one part for each
-    /// network, and the leases are encoded as one more such part.
-    leases: Option<NetworkPart>,
-    /// This node's claims to egress gateways, as another such part.
-    pub(crate) claims: Option<NetworkPart>,
+    parts: RecordParts,
     /// This node's WireGuard key and hostPorts. After a change, the node must be announced again.
     pub(crate) wireguard_key: watch::Receiver<Option<Advertisement>>,
 }
 
 impl NodeAdvertiser {
     /// Creates the component that announces this node by gossip. `own` holds this node's underlay
-    /// addresses, which gossip has already announced.
+    /// addresses. Gossip has already announced them and `parts`.
     pub(crate) fn new(
         gossip: Option<GossipHandle>,
         own: UnderlayAddresses,
+        parts: RecordParts,
         wireguard_key: watch::Receiver<Option<Advertisement>>,
     ) -> Self {
         Self {
@@ -50,15 +52,9 @@ impl NodeAdvertiser {
             own,
             last_announcement: None,
             pods: None,
-            leases: None,
-            claims: None,
+            parts,
             wireguard_key,
         }
-    }
-
-    /// Returns the underlay addresses that this node advertises.
-    pub(crate) fn underlay_addresses(&self) -> UnderlayAddresses {
-        self.own
     }
 
     /// Builds this node's gossip announcement from `config`, and publishes the announcement if it
@@ -82,8 +78,8 @@ impl NodeAdvertiser {
         let Some(mut announcement) = built else {
             return Ok(());
         };
-        announcement.networks.extend(self.leases.clone());
-        announcement.networks.extend(self.claims.clone());
+        let parts = self.parts.values().flatten();
+        announcement.networks.extend(parts.cloned());
         if self.last_announcement.as_ref() != Some(&announcement) {
             let announced = handle
                 .announce(announcement.clone())
@@ -96,41 +92,31 @@ impl NodeAdvertiser {
         Ok(())
     }
 
-    /// Advertises this node's load-balancer leases. If that fails, the next call tries again.
-    pub(crate) async fn advertise_leases(&mut self, config: &Config, leases: Option<&NetworkPart>) {
-        if self.leases.as_ref() == leases {
+    /// Advertises one of the [`RecordParts`]. If that fails, the next call tries again.
+    pub(crate) async fn advertise_part(
+        &mut self,
+        config: &Config,
+        name: &'static str,
+        part: Option<&NetworkPart>,
+    ) {
+        if self.parts.entry(name).or_default().as_ref() == part {
             return;
         }
-        let before = std::mem::replace(&mut self.leases, leases.cloned());
+        let before = self.parts.insert(name, part.cloned()).flatten();
         if let Err(error) = self.announce(config).await {
-            tracing::error!("cannot advertise the load-balancer IPs: {error:#}");
-            self.leases = before;
+            tracing::error!("cannot advertise the {name}: {error:#}");
+            self.parts.insert(name, before);
         }
     }
 
-    /// Advertises this node's claims to egress gateways. If that fails, the next call tries again.
-    pub(crate) async fn advertise_claims(&mut self, config: &Config, claims: Option<NetworkPart>) {
-        if self.claims == claims {
-            return;
-        }
-        let before = std::mem::replace(&mut self.claims, claims);
-        if let Err(error) = self.announce(config).await {
-            tracing::error!("cannot advertise the egress IPs: {error:#}");
-            self.claims = before;
-        }
-    }
-
-    /// Advertises this node's pods by gossip if they have changed. `pods` is `None` if nodes learn
-    /// about pods from the API servers instead.
-    pub(crate) async fn advertise_pods(&mut self, pods: Option<Vec<PodGroup>>) {
-        let (Some(handle), true) = (&self.gossip, self.pods != pods) else {
+    /// Advertises this node's pods by gossip if they have changed.
+    pub(crate) async fn advertise_pods(&mut self, pods: &[PodGroup]) {
+        let (Some(handle), true) = (&self.gossip, self.pods.as_deref() != Some(pods)) else {
             return;
         };
-        match handle.set_pods(pods.clone()).await {
-            Some(Ok(())) => self.pods = pods,
-            Some(Err(error)) => {
-                tracing::error!("cannot advertise this node's pods: {error}");
-            }
+        match handle.set_pods(Some(pods.to_vec())).await {
+            Some(Ok(())) => self.pods = Some(pods.to_vec()),
+            Some(Err(error)) => tracing::error!("cannot advertise this node's pods: {error}"),
             // The gossip task has exited, so the agent is exiting too.
             None => {}
         }
@@ -154,15 +140,15 @@ impl NodeAdvertiser {
         }
     }
 
-    /// Updates the underlay addresses. Returns `true` if they have changed and must be announced.
-    pub(crate) fn update_addresses(&mut self, current: &[IpAddr]) -> bool {
+    /// Updates the underlay addresses. Returns them if they have changed and must be announced.
+    pub(crate) fn update_addresses(&mut self, current: &[IpAddr]) -> Option<UnderlayAddresses> {
         let own: UnderlayAddresses = current.iter().copied().collect();
         // An underlay without addresses is down. Keep advertising the last ones.
         if own == self.own || current.is_empty() {
-            return false;
+            return None;
         }
         self.own = own;
         tracing::info!(addresses = ?current, "the underlay's addresses have changed");
-        true
+        Some(own)
     }
 }

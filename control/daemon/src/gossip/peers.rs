@@ -22,12 +22,12 @@ use crate::state::merge::allowed_gossip_addresses;
 const MAX_SEED_PEERS: usize = 16;
 
 /// Starts gossip if it is configured, advertising the underlay addresses `own`, the WireGuard key,
-/// the claims to egress gateways and the given pods.
+/// the features' `parts` of the record, and the given pods.
 pub(crate) fn start(
     config: &Config,
     own: UnderlayAddresses,
     wireguard_key: Option<Advertisement>,
-    claims: Option<NetworkPart>,
+    parts: Vec<NetworkPart>,
     cluster: Option<&Cluster>,
     pods: Option<Vec<PodGroup>>,
 ) -> anyhow::Result<Option<Gossip>> {
@@ -36,7 +36,7 @@ pub(crate) fn start(
     };
     let mut announcement = build_announcement(config, gossip, own, None, wireguard_key, None)?;
     if let Some(announcement) = &mut announcement {
-        announcement.networks.extend(claims);
+        announcement.networks.extend(parts);
     }
     let started = Gossip::start(GossipOptions {
         node: config.node.name.clone(),

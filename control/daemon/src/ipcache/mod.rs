@@ -23,7 +23,7 @@ use self::routes::CachedRoutes;
 use self::services::{BackendIndex, frontend};
 pub(crate) use self::services::{service_matches, service_of};
 use crate::orchestrator::StateSnapshot;
-use crate::policy::host_addresses;
+use crate::util::host_addresses::HostAddresses;
 
 /// How long the addresses of the host's interfaces are cached.
 const HOST_TTL: Duration = Duration::from_secs(5);
@@ -119,7 +119,7 @@ impl IpCache {
         let before = self.source.take();
         if let Some((known, same)) = &before
             && Arc::ptr_eq(same, agent)
-            && is_same_state(known, state)
+            && Arc::ptr_eq(&known.plan, &state.plan)
         {
             self.source = before;
             return;
@@ -181,8 +181,10 @@ impl IpCache {
         let known = object.into_iter().flat_map(|it| &it.addresses);
         let own = agent.underlay_addresses.iter().chain(dns).chain(known);
         self.host.take_if(|(_, read)| read.elapsed() >= HOST_TTL);
-        let (host, _) =
-            (self.host).get_or_insert_with(|| (host_addresses().collect(), Instant::now()));
+        let (host, _) = self.host.get_or_insert_with(|| {
+            let host = HostAddresses::read().unwrap_or_default();
+            (host.own().collect(), Instant::now())
+        });
         self.own = own.chain(&*host).copied().chain(inner).collect();
     }
 
@@ -382,15 +384,4 @@ impl IpCache {
         all.sort_unstable();
         all
     }
-}
-
-/// Returns whether two snapshots contain the same inputs for the IP cache and for policy verdicts.
-/// The inputs are compared by pointer, not by value.
-pub(crate) fn is_same_state(one: &StateSnapshot, other: &StateSnapshot) -> bool {
-    let cluster = |it: &StateSnapshot| it.cluster.as_ref().map(|it| Arc::as_ptr(&it.cluster));
-    let services = |it: &StateSnapshot| it.services.as_ref().map(Arc::as_ptr);
-    Arc::ptr_eq(&one.desired, &other.desired)
-        && Arc::ptr_eq(&one.merged, &other.merged)
-        && cluster(one) == cluster(other)
-        && services(one) == services(other)
 }

@@ -50,9 +50,9 @@ pub(crate) fn manifest_cache(runtime: &RuntimeConfig, node: &str) -> PathBuf {
     runtime.directory.join(format!("{node}.manifests"))
 }
 
-/// Builds the options for watching the cluster. Returns `None` if the configuration has no
-/// `[kubernetes]` section.
-fn options(config: &Config) -> Option<WatchOptions> {
+/// Builds the options for watching the cluster, without the kinds that features declare. Returns
+/// `None` if the configuration has no `[kubernetes]` section.
+pub(crate) fn options(config: &Config) -> Option<WatchOptions> {
     let node = config.node.name.clone();
     let origin = match config.kubernetes.as_ref()? {
         KubernetesConfig::Manifests(path) => ObjectSource::Manifests(ManifestDirectory {
@@ -81,17 +81,19 @@ fn options(config: &Config) -> Option<WatchOptions> {
         all_pods: config.requires_encryption(),
         policies: config.policies,
         cilium_policies: config.cilium_policies,
-        egress_gateways: config.egress_gateways,
-        host_policies: config.host_policies,
+        egress_gateways: false,
+        host_policies: false,
         web: None,
         counters: Arc::default(),
     })
 }
 
-/// Starts watching the cluster's objects. Returns `None` if the configuration has no
-/// `[kubernetes]`.
-pub(crate) fn start(config: &Config) -> anyhow::Result<Option<ClusterWatch>> {
-    let Some(options) = options(config) else {
+/// Starts watching the cluster's objects. Returns `None` without `options`.
+pub(crate) fn start(
+    config: &Config,
+    options: Option<WatchOptions>,
+) -> anyhow::Result<Option<ClusterWatch>> {
+    let Some(options) = options else {
         return Ok(None);
     };
     let (own, status_receiver) = watch::channel(DesiredStatus::default());

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use nix::ifaddrs::getifaddrs;
 use viaduct_config::Config;
 use viaduct_ir::{DnsFrontend, DnsProxyPlan, Frontend, Protocol, changes};
 use viaduct_model::{Cluster, DNS_SERVICE, ObjectName, Objects, Service, in_namespace};
@@ -11,6 +10,7 @@ use viaduct_reconciler::GATEWAY_V4;
 use viaduct_services::ServiceCompiler;
 
 use super::dns_service::{PORT, overlay_addresses, redirect_to_local_dns, server_addresses};
+use crate::util::host_addresses::{HostAddresses, is_ipv6_link_local};
 
 /// The names of the DNS Service, and the values of its label `k8s-app`, in Kubernetes distributions.
 const USUAL_NAMES: [&str; 2] = ["kube-dns", "coredns"];
@@ -32,39 +32,28 @@ fn cluster_ips(config: &Config, cluster: &Cluster) -> Vec<IpAddr> {
     services.flat_map(|it| it.1.addresses.clone()).collect()
 }
 
-/// The host's addresses, each with whether it is a DNS cache's even without being a ClusterIP.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct CacheCandidates(BTreeSet<(IpAddr, bool)>);
-
-impl CacheCandidates {
-    /// Returns `None` if the host's addresses cannot be read.
-    pub(crate) fn read() -> Option<Self> {
-        let candidates = getifaddrs().ok()?.filter_map(|it| {
-            let (interface, address) = (it.interface_name, it.address?);
-            let is_cache = interface == "nodelocaldns";
-            // kube-proxy in IPVS mode gives the host every ClusterIP.
-            if interface == "kube-ipvs0" || interface.starts_with("viaduct") {
-                return None;
-            }
-            if let Some(v4) = address.as_sockaddr_in() {
-                let is_link_local = v4.ip().is_link_local() && v4.ip() != GATEWAY_V4;
-                return Some((IpAddr::V4(v4.ip()), is_cache || is_link_local));
-            }
-            let v6 = address.as_sockaddr_in6()?.ip();
-            (!v6.is_unicast_link_local()).then_some((IpAddr::V6(v6), is_cache))
-        });
-        Some(Self(candidates.collect()))
-    }
-
-    /// Sets the node's DNS servers and caches in `cluster`. `failover` has other nodes' servers. A
-    /// cache that has taken over the ClusterIP counts as the DNS pods, like the agent's own server.
-    pub(crate) fn apply_to(&self, cluster: &mut Cluster, config: &Config, failover: &[IpAddr]) {
-        let mut taken = cluster_ips(config, cluster);
-        taken.retain(|address| self.0.iter().any(|it| it.0 == *address));
-        let caches = self.0.iter().filter(|it| it.1 || taken.contains(&it.0));
-        cluster.dns_caches = caches.map(|it| it.0).collect();
-        cluster.name_servers = server_addresses(config, &[failover, &taken].concat());
-    }
+/// Sets the node's DNS servers and caches in `cluster`. `failover` has other nodes' servers. A cache
+/// that has taken over the ClusterIP counts as the DNS pods, like the agent's own server.
+pub(crate) fn set_name_servers(
+    cluster: &mut Cluster,
+    config: &Config,
+    host: &HostAddresses,
+    failover: &[IpAddr],
+) {
+    // kube-proxy in IPVS mode gives the host every ClusterIP.
+    let candidates = host.all.iter().filter(|it| {
+        it.label != "kube-ipvs0" && !it.label.starts_with("viaduct") && !is_ipv6_link_local(it.ip)
+    });
+    let mut taken = cluster_ips(config, cluster);
+    taken.retain(|address| candidates.clone().any(|it| it.ip == *address));
+    let caches = candidates.filter(|it| {
+        it.label == "nodelocaldns"
+            || matches!(it.ip, IpAddr::V4(ip) if ip.is_link_local() && ip != GATEWAY_V4)
+            || taken.contains(&it.ip)
+    });
+    let caches: BTreeSet<_> = caches.map(|it| it.ip).collect();
+    cluster.dns_caches = caches.into_iter().collect();
+    cluster.name_servers = server_addresses(config, &[failover, &taken].concat());
 }
 
 /// Compiles the Services that have a DNS port, also beside kube-proxy.

@@ -17,30 +17,10 @@ const SERVICE: (&str, &str) = ("kube-system", "kube-dns");
 /// The maximum number of other nodes, per IP family, whose DNS servers are used for failover.
 const MAX_FAILOVER_NODES: usize = 3;
 
-/// The other nodes whose DNS servers serve this node's pods while the local server is down.
-#[derive(Debug, Default)]
-pub(crate) struct DnsFailover {
-    nodes: Objects<String, Node>,
-    addresses: Vec<IpAddr>,
-}
-
-impl DnsFailover {
-    /// Selects the other nodes whose DNS servers are used for failover, and returns their overlay
-    /// addresses. The selection uses rendezvous hashing, so it differs from node to node and does
-    /// not change while the selected nodes stay ready.
-    pub(crate) fn update(&mut self, config: &Config, cluster: &Cluster) -> &[IpAddr] {
-        if config.dns.is_none() {
-            return &[];
-        }
-        if !self.nodes.ptr_eq(&cluster.nodes) {
-            self.nodes = cluster.nodes.clone();
-            self.addresses = select_failover_nodes(&config.node.name, &cluster.nodes);
-        }
-        &self.addresses
-    }
-}
-
-fn select_failover_nodes(own: &str, nodes: &Objects<String, Node>) -> Vec<IpAddr> {
+/// Returns the overlay addresses of the other nodes whose DNS servers serve this node's pods while
+/// the local server is down. The selection uses rendezvous hashing, so it differs from node to node
+/// and does not change while the selected nodes stay ready.
+pub(crate) fn select_failover_nodes(own: &str, nodes: &Objects<String, Node>) -> Vec<IpAddr> {
     let ready = nodes.iter().filter(|(name, node)| {
         *name != own && !node.leaving && node.ready != Some(false) && node.network != Some(false)
     });

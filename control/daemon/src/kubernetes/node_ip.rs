@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use anyhow::ensure;
-use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use viaduct_config::{Config, UnderlaySelection};
 use viaduct_model::Cluster;
+
+use crate::util::host_addresses::HostAddresses;
 
 /// Returns whether the `InternalIP` selects the underlay interface.
 pub(super) fn selects_underlay(config: &Config) -> bool {
@@ -73,17 +74,15 @@ fn internal_ips<'a>(config: &Config, cluster: &'a Cluster) -> &'a [IpAddr] {
 /// Returns the first of `addresses` that an interface has, and the name of that interface. If
 /// several interfaces have the address, `preferred` wins.
 fn locate(addresses: &[IpAddr], preferred: &str) -> Option<(IpAddr, String)> {
-    let entries = getifaddrs().ok()?.filter(|it| can_transmit(it.flags));
+    let host = HostAddresses::read()?;
+    let entries = host.all.iter().filter(|it| can_transmit(it.flags));
     let entries = entries.filter_map(|entry| {
-        let address = entry.address?;
-        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-        let address = v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))?;
-        let rank = addresses.iter().position(|it| *it == address)?;
-        // An IPv4 address may have a label, such as `eth0:1`.
-        let name = entry.interface_name.split(':').next()?;
-        Some((rank, name != preferred, address, name.to_owned()))
+        let rank = addresses.iter().position(|it| *it == entry.ip)?;
+        let name = entry.interface();
+        Some((rank, name != preferred, entry.ip, name))
     });
-    entries.min().map(|(.., address, name)| (address, name))
+    let (.., address, name) = entries.min()?;
+    Some((address, name.to_owned()))
 }
 
 /// Returns `false` for loopback and dummy devices, which hold the node's address on routed hosts

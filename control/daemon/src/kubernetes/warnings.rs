@@ -3,18 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::Path;
-use std::sync::Arc;
 
-use viaduct_config::{Config, KubernetesConfig};
+use viaduct_config::Config;
 use viaduct_kubernetes::{
-    ApiServerConfig, ClusterState, DesiredStatus, ManifestDirectory, ObjectSource, WatchOptions,
-    list_policies, policy_warnings, watch,
+    ClusterState, DesiredStatus, ObjectSource, WatchOptions, list_policies, policy_warnings, watch,
 };
 use viaduct_model::{Cluster, NotEnforced, Problem};
 
 use super::host_settings::with_host_settings;
-use super::{datapath_annotation, memif_annotation};
+use super::{cluster, datapath_annotation, memif_annotation};
 use crate::process::runtime;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
@@ -23,7 +20,7 @@ use crate::process::runtime;
 /// # Errors
 /// When a thread cannot be started.
 pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>> {
-    let (false, Some(source)) = (config.policies, &config.kubernetes) else {
+    let (false, Some(options)) = (config.policies, cluster::options(config)) else {
         return Ok(Vec::new());
     };
     let off = NotEnforced::turned_off();
@@ -31,22 +28,16 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
         "network policies are not enforced: {}. To fix it: {}",
         off.cause, off.fix
     );
-    let (cluster, mut problems) = match source {
-        KubernetesConfig::Manifests(directory) => {
-            let state = read(config, directory)?;
+    let (cluster, mut problems) = match &options.source {
+        ObjectSource::Manifests(_) => {
+            let state = read(options.clone())?;
             (
                 Cluster::clone(&state.cluster),
                 state.object_problems.to_vec(),
             )
         }
-        KubernetesConfig::Servers {
-            urls, kubeconfig, ..
-        } => {
-            let servers = ApiServerConfig {
-                urls: urls.clone(),
-                kubeconfig: kubeconfig.clone(),
-            };
-            match runtime()?.block_on(list_policies(&servers)) {
+        ObjectSource::Servers { servers, .. } => {
+            match runtime()?.block_on(list_policies(servers)) {
                 Ok(cluster) => (cluster, Vec::new()),
                 Err(why) => return Ok(vec![format!("{summary}. They cannot be listed: {why}")]),
             }
@@ -118,12 +109,13 @@ pub(crate) fn closed_node_ports(
 /// When a thread cannot be started.
 pub(crate) fn manifest_warnings(
     config: &Config,
+    options: Option<WatchOptions>,
     node_port_addresses: &[IpAddr],
 ) -> anyhow::Result<Vec<String>> {
-    let Some(KubernetesConfig::Manifests(directory)) = &config.kubernetes else {
+    let Some(options) = options.filter(|_| config.uses_manifests()) else {
         return Ok(Vec::new());
     };
-    let state = read(config, directory)?;
+    let state = read(options)?;
     let cluster = &state.cluster;
     let mut problems = cluster_problems(config, &state);
     // `unenforced_policies` summarizes these.
@@ -146,23 +138,10 @@ pub(crate) fn manifest_warnings(
 
 /// Reads the Kubernetes objects from a directory of manifest files. No cache is used, so nothing is
 /// written to disk.
-fn read(config: &Config, directory: &Path) -> anyhow::Result<ClusterState> {
-    let options = WatchOptions {
-        node: config.node.name.clone(),
-        source: ObjectSource::Manifests(ManifestDirectory {
-            path: directory.to_owned(),
-            service_prefixes: config.service_prefixes.clone(),
-            cache: None,
-        }),
-        services: config.watches_services(),
-        policies: config.policies,
-        cilium_policies: config.cilium_policies,
-        egress_gateways: config.egress_gateways,
-        host_policies: config.host_policies,
-        web: None,
-        counters: Arc::default(),
-        all_pods: false,
-    };
+fn read(mut options: WatchOptions) -> anyhow::Result<ClusterState> {
+    if let ObjectSource::Manifests(directory) = &mut options.source {
+        directory.cache = None;
+    }
     let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
     Ok(watch(options, own)?.borrow().clone())
 }

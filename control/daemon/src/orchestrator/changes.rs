@@ -25,7 +25,7 @@ impl Orchestrator {
                     Box::pin(self.apply_and_reply(change, reply)).await;
                 }
                 ChangeRequest::Remove(kind, key) => {
-                    let change = self.state.desired.without(kind, &key);
+                    let change = self.inputs.desired.without(kind, &key);
                     Box::pin(self.apply_and_reply(change, reply)).await;
                 }
             }
@@ -41,9 +41,9 @@ impl Orchestrator {
     async fn addition(&mut self, kind: EntryKind, keys: Value) -> anyhow::Result<DesiredState> {
         let entry = parse_entry(kind, keys)?;
         let key = entry.key().unwrap_or_default();
-        let desired = Arc::clone(&self.state.desired);
+        let desired = Arc::clone(&self.inputs.desired);
         let is_it = |it: &RejectedEntry| it.source == Source::Command && it.what == key;
-        if !self.state.merged.refused.iter().any(is_it) {
+        if !self.installed.merged.refused.iter().any(is_it) {
             match desired.repeat(&entry).await? {
                 RepeatedAdd::No => {}
                 RepeatedAdd::Identical => return Ok(DesiredState::clone(&desired)),
@@ -56,11 +56,11 @@ impl Orchestrator {
                         self.apply_change(DesiredState::clone(&desired)).await?;
                         return Err(error);
                     }
-                    return Ok(DesiredState::clone(&self.state.desired));
+                    return Ok(DesiredState::clone(&self.inputs.desired));
                 }
             }
         }
-        self.state.desired.with_entry(entry).await
+        self.inputs.desired.with_entry(entry).await
     }
 
     async fn apply_and_reply(
@@ -80,34 +80,29 @@ impl Orchestrator {
     }
 
     pub(super) async fn validate_and_apply(&mut self, change: DesiredState) -> anyhow::Result<()> {
-        self.admit(&change)?;
+        self.inputs.read_gossip(self.gossip.as_ref());
+        let admission = Admission {
+            desired: &self.inputs.desired,
+            merged: &self.installed.merged.wanted,
+            own: self.inputs.underlay,
+            nodes: self.inputs.gossip.as_deref(),
+            cluster: self.installed.cluster.as_ref().map(|it| &*it.cluster),
+        };
+        admission.check(&change)?;
         // An entry from a command may conflict with the existing desired state.
-        let merged = self.merged_with(&change);
-        if let Some(refused) = merged.newly_rejected(&self.state.merged) {
+        let merged = self.inputs.merge(&change);
+        if let Some(refused) = merged.newly_rejected(&self.installed.merged) {
             anyhow::bail!("{}: {}", refused.what, refused.why);
         }
         self.apply_change(change).await
     }
 
-    /// Fails if `change` gives a pod another node's address.
-    fn admit(&self, change: &DesiredState) -> anyhow::Result<()> {
-        let nodes = self.gossip.as_ref().map(|(_, nodes)| nodes.borrow());
-        let admission = Admission {
-            desired: &self.state.desired,
-            merged: &self.state.merged.wanted,
-            own: self.announcer.underlay_addresses(),
-            nodes: nodes.as_deref(),
-            cluster: self.state.cluster.as_ref().map(|it| &*it.cluster),
-        };
-        admission.check(change)
-    }
-
     /// Writes the checkpoint file. If the write fails, the change that was just applied stays in
     /// effect, the failure is reported as a problem, and the write is retried later.
-    pub(super) fn save(&mut self) {
-        let failed = self.state.desired.save().err();
+    pub(super) fn save(&self) {
+        let failed = self.inputs.desired.save().err();
         let unsaved = failed.map(|error| Arc::from(format!("{error:#}")));
-        if unsaved == self.state.unsaved {
+        if unsaved == self.published.borrow().unsaved {
             return;
         }
         if let Some(why) = &unsaved {
@@ -117,25 +112,6 @@ impl Orchestrator {
         } else {
             tracing::info!("pods and routes added by command are saved again");
         }
-        self.state.unsaved = unsaved;
-        self.published.send_replace(self.state.clone());
-    }
-
-    pub(super) async fn apply_change(&mut self, change: DesiredState) -> anyhow::Result<()> {
-        // Announce first: if peers would reject the record, nothing has changed locally yet.
-        self.announcer.announce(change.config()).await?;
-        // Advertise a pod before it is connected, and withdraw it before its address is released.
-        let pods = self.advertise_pods(&change).await;
-        let merged = self.merged_with(&change);
-        if let Err(error) = self.reconfigure(&change, &merged).await {
-            let before = Arc::clone(&self.state.desired);
-            self.announcer.reannounce(before.config()).await;
-            self.advertise_pods(&before).await;
-            return Err(error);
-        }
-        self.state.desired = Arc::new(change);
-        self.state.pods = pods;
-        self.commit(merged);
-        self.sync_seed_peers().await
+        self.published.send_modify(|it| it.unsaved = unsaved);
     }
 }

@@ -1,4 +1,4 @@
-//! The thread that compiles Services and policies. A large object therefore does not delay the
+//! The thread that derives plans and renders rulesets. A large object therefore does not delay the
 //! control thread's other tasks: the control socket, the reconciler, gossip and ARP replies.
 
 use std::sync::mpsc;

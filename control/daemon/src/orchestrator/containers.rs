@@ -35,7 +35,7 @@ impl Orchestrator {
     pub(super) async fn reap_orphaned_containers(&mut self) {
         let status = self.status.get();
         let mut missing = Vec::new();
-        for (_, ContainerRecord { id, attached, .. }) in self.state.desired.containers() {
+        for (_, ContainerRecord { id, attached, .. }) in self.inputs.desired.containers() {
             let mut ports = status.ports.iter();
             let port = ports.find(|port| port.interface == attached.host_interface);
             if port.is_some_and(|port| matches!(port.state, PortState::Down { .. }))
@@ -75,7 +75,7 @@ impl Orchestrator {
             }
         }
         let ids: Vec<AttachmentId> = detaching.iter().map(|(id, _)| id.clone()).collect();
-        let mut change = self.state.desired.without_containers(&ids, since_boot());
+        let mut change = self.inputs.desired.without_containers(&ids, since_boot());
         let mut accepted = Vec::new();
         for PendingAttach { container, reply } in attaching {
             let (endpoint, record) = container.as_ref().clone();
@@ -123,7 +123,7 @@ impl Orchestrator {
         &mut self,
         attaching: Vec<PendingAttach>,
     ) -> Vec<(ChangeReplySender, anyhow::Result<()>)> {
-        let unsaved = self.state.unsaved.as_ref().map(ToString::to_string);
+        let unsaved = self.published.borrow().unsaved.clone();
         let status = self.status.get();
         let mut failed = Vec::new();
         let mut done = Vec::new();
@@ -132,7 +132,9 @@ impl Orchestrator {
             let mut ports = status.ports.iter();
             let port = ports.find(|port| port.interface == endpoint.interface);
             let problem = match port.map(|port| &port.state) {
-                Some(PortState::Up | PortState::Kernel { .. }) => unsaved.clone(),
+                Some(PortState::Up | PortState::Kernel { .. }) => {
+                    unsaved.as_deref().map(str::to_owned)
+                }
                 Some(PortState::Down { reason, .. }) => Some(reason.clone()),
                 None => Some("the agent has no pod interface for it".to_owned()),
             };
@@ -142,7 +144,10 @@ impl Orchestrator {
             done.push((reply, problem.map_or(Ok(()), |why| Err(anyhow!(why)))));
         }
         if !failed.is_empty() {
-            let change = self.state.desired.without_containers(&failed, since_boot());
+            let change = self
+                .inputs
+                .desired
+                .without_containers(&failed, since_boot());
             if let Err(error) = self.apply_change(change).await {
                 tracing::error!(
                     "cannot roll back failed ADDs; their interfaces may still be attached: \

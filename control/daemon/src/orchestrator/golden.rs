@@ -25,11 +25,10 @@ use viaduct_nftables::{Table, TableWriter};
 use viaduct_reconciler::egress::{EgressPlan, Exit, Exits};
 use viaduct_reconciler::{AgentOptions, HostPort, ruleset};
 
-use super::compiled::ClusterCompiler;
+use super::inputs::Inputs;
+use super::tests::{read_cluster, start};
 use crate::datapath::options::agent_options;
-use crate::kubernetes::cluster;
 use crate::state::desired::DesiredState;
-use crate::state::merge::MergeResult;
 
 const OVERLAY_MTU: u32 = 1430;
 const EVERYTHING: &str = "services = true\nexternal_ips = true\n[dns]\n";
@@ -44,9 +43,7 @@ fn options(more: &str) -> AgentOptions {
     let manifests = file::path("input/manifests");
     let text = format!("{text}manifests = '{}'\n{more}", manifests.display());
     let config = Config::parse(&text, "node.toml").unwrap_or_else(|errors| panic!("{errors}"));
-    let cluster = cluster::start(&config).unwrap().expect("a cluster");
-    let mut state = cluster.states.borrow().clone();
-    assert_eq!(state.problems, [""; 0]);
+    let mut state = read_cluster(&config);
     if config.host_policies {
         let name = ObjectName {
             namespace: "".into(),
@@ -56,21 +53,12 @@ fn options(more: &str) -> AgentOptions {
         all.insert(name, Arc::new(host_policy()));
     }
 
-    let desired = DesiredState::load(&config);
     let mut options = agent_options(&config);
-    let merged = MergeResult::new(&desired, options.underlay.addresses, None, Some(&state));
-    assert_eq!(merged.refused, []);
-    options.ports = merged.wanted.ports;
-    options.routes = Arc::new(merged.wanted.routes);
+    let mut inputs = Inputs::new(DesiredState::load(&config), options.underlay.addresses);
+    inputs.cluster = Some(state);
+    inputs.dns = config.dns.iter().flat_map(|it| it.listen.clone()).collect();
+    assert_eq!(start(inputs, &mut options).installed.merged.refused, []);
     options.ports[0].host_ports = host_ports();
-
-    let dns = config.dns.as_ref().map_or(&[][..], |dns| &dns.listen);
-    let mut compiled = ClusterCompiler::default();
-    let fallback = options.fallback.as_mut().expect("the kernel fallback");
-    let services = compiled.services(&config, Some(&state), dns);
-    fallback.services = services.map(|it| compiled.service_ruleset(&config, &it));
-    let policies = compiled.policies(&desired, Some(&state));
-    fallback.policies = policies.map(|it| compiled.policy_ruleset(&config, &it));
     options
 }
 

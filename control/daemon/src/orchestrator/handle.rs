@@ -1,5 +1,6 @@
 //! The orchestrator's interface: snapshots of the desired state, and requests to change it.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -9,35 +10,20 @@ use tokio::sync::{mpsc, oneshot, watch};
 use viaduct_api::change::EntryKind;
 use viaduct_cni::protocol::AttachmentId;
 use viaduct_config::Endpoint;
-use viaduct_ir::Services;
-use viaduct_model::{ObjectName, Objects, Pod};
 
+use super::plan::NodePlan;
 use crate::domains::DomainPolicies;
-use crate::egress::EgressState;
-use crate::load_balancer::AssignedServices;
-use crate::policy::{PolicyView, policy_view};
+use crate::policy::PolicyView;
 use crate::state::checkpoint::ContainerRecord;
 use crate::state::desired::DesiredState;
-use crate::state::merge::MergeResult;
 
-/// A snapshot of the desired state and everything that is derived from it.
+/// A snapshot of the desired state and its installed plan, to which it dereferences.
 #[derive(Clone)]
 pub(crate) struct StateSnapshot {
     pub(crate) desired: Arc<DesiredState>,
-    pub(crate) merged: Arc<MergeResult>,
+    pub(crate) plan: Arc<NodePlan>,
     /// Whether this agent has had a route to another node since its start.
     pub(crate) has_had_node_route: bool,
-    /// The cluster's objects. `None` if the configuration has no `[kubernetes]`.
-    pub(crate) cluster: Option<viaduct_kubernetes::ClusterState>,
-    /// The pods that run on this node. They are stored separately so that code that needs them does
-    /// not have to scan all pods of the cluster.
-    pub(crate) pods: Objects<ObjectName, Pod>,
-    /// The compiled Services. `None` if this node does not proxy Services.
-    pub(crate) services: Option<Arc<Services>>,
-    /// The cluster's Services, each with only the IP addresses that it is allowed to use.
-    pub(crate) assigned: Arc<AssignedServices>,
-    /// The egress IPs, which are empty if they are off.
-    pub(crate) egress: Arc<EgressState>,
     /// The names that local pods have resolved. They change without a new snapshot.
     pub(crate) domains: Option<Arc<DomainPolicies>>,
     /// The error that prevents updates from other nodes from being applied, if any.
@@ -48,10 +34,30 @@ pub(crate) struct StateSnapshot {
     pub(crate) reload_errors: Arc<[String]>,
 }
 
+impl Deref for StateSnapshot {
+    type Target = NodePlan;
+
+    fn deref(&self) -> &NodePlan {
+        &self.plan
+    }
+}
+
 impl StateSnapshot {
     /// Returns the view of the cluster against which this node evaluates network policies.
+    ///
+    /// # Errors
+    /// If this node does not enforce network policies.
     pub(crate) fn policy_view(&self) -> anyhow::Result<PolicyView> {
-        policy_view(&self.desired, &self.merged, self.cluster.as_ref())
+        anyhow::ensure!(
+            self.cluster.is_some(),
+            "this node watches no cluster: its configuration has no [kubernetes]"
+        );
+        let cluster = self.policy_cluster.as_ref().context(
+            "network policies are not enforced on this node: its configuration has neither \
+             `policies = true` nor `services = true` in [kubernetes]",
+        )?;
+        let config = self.desired.config();
+        Ok(PolicyView::of_node(config, &self.merged, cluster))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Reloads the configuration, the certificate and the gossip keys on SIGHUP.
 
+use std::sync::Arc;
+
 use anyhow::Context;
 use viaduct_config::GossipTrust;
 use viaduct_gossip::KeyChange;
@@ -12,7 +14,8 @@ impl Orchestrator {
     /// Reloads the configuration file, the node's certificate and the gossip keys. A failure stays
     /// in the status until the next reload.
     pub(super) async fn reload(&mut self) {
-        let done = match self.state.desired.reloaded() {
+        self.inputs.read_gossip(self.gossip.as_ref());
+        let done = match self.inputs.desired.reloaded() {
             Ok(change) => self.apply_change(change).await,
             Err(error) => Err(error),
         };
@@ -26,18 +29,18 @@ impl Orchestrator {
             let error = result.err()?;
             Some(format!("cannot reload {what}: {error:#}"))
         });
-        self.state.reload_errors = errors.collect();
-        self.published.send_replace(self.state.clone());
+        let errors: Arc<[String]> = errors.collect();
+        (self.published).send_modify(|it| it.reload_errors = Arc::clone(&errors));
         if is_applied {
             tracing::info!("reloaded the configuration");
         }
-        for error in &*self.state.reload_errors {
+        for error in &*errors {
             tracing::error!("{error}");
         }
     }
 
     async fn reload_keys(&self) -> anyhow::Result<()> {
-        if let Some((gossip, _)) = &self.gossip {
+        if let Some(gossip) = &self.gossip {
             let keys = gossip.keys(KeyChange::Reload).await;
             keys.context(GOSSIP_STOPPED)??;
         }
@@ -46,8 +49,8 @@ impl Orchestrator {
 
     /// Reloads this node's certificate from its file, and advertises it if it is valid.
     async fn renew_certificate(&self) -> anyhow::Result<()> {
-        let config = self.state.desired.config();
-        let (Some((handle, _)), Some(gossip)) = (&self.gossip, &config.gossip) else {
+        let config = self.inputs.desired.config();
+        let (Some(handle), Some(gossip)) = (&self.gossip, &config.gossip) else {
             return Ok(());
         };
         if matches!(gossip.trust, GossipTrust::SharedAuthority { .. }) {

@@ -12,7 +12,6 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use ipnet::IpNet;
 use viaduct_cni::protocol::PodName;
 use viaduct_config::{Config, UnknownPodPolicy};
@@ -20,13 +19,11 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Cluster, ObjectName, Pod, PodSubset};
 
 pub(crate) use self::grants::granted_pods;
-pub(crate) use self::node_addresses::{NodeAddresses, host_addresses, host_entity};
-use crate::kubernetes::dns_discovery::CacheCandidates;
-use crate::kubernetes::dns_service::DnsFailover;
-use crate::kubernetes::host_settings::{host_settings, unlisted_nodes};
+pub(crate) use self::node_addresses::{NodeAddresses, host_entity};
 use crate::state::desired::DesiredState;
 use crate::state::local_pods::{self, has_pod_object, object_name};
 use crate::state::merge::MergeResult;
+use crate::util::host_addresses::HostAddresses;
 
 /// This node's pods, with the addresses that CNI assigned to them. The cluster's Pod objects might
 /// not list these addresses yet.
@@ -222,38 +219,15 @@ impl From<Cluster> for PolicyView {
     }
 }
 
-/// Builds the view of the cluster against which this node evaluates network policies.
-///
-/// # Errors
-/// If this node does not enforce network policies.
-pub(crate) fn policy_view(
-    desired: &DesiredState,
-    merged: &MergeResult,
-    state: Option<&ClusterState>,
-) -> anyhow::Result<PolicyView> {
-    let state =
-        state.context("this node watches no cluster: its configuration has no [kubernetes]")?;
-    anyhow::ensure!(
-        desired.config().policies,
-        "network policies are not enforced on this node: its configuration has neither `policies \
-         = true` nor `services = true` in [kubernetes]"
-    );
-    let containers = LocalPodAddresses::new(desired, &state.cluster);
-    let mut former = AddressReuseTracker::default();
-    let former = former.update(desired.config(), &state.cluster, &containers.addresses);
-    let mut cluster = containers.apply_to(&state.cluster, &former);
-    let config = desired.config();
-    let mut others = DnsFailover::default();
-    let caches = CacheCandidates::read().unwrap_or_default();
-    caches.apply_to(&mut cluster, config, others.update(config, &state.cluster));
-    cluster.host = (config.node.name.clone(), host_entity(config));
-    cluster.granted_pods = granted_pods(config, &cluster);
-    let unlisted = unlisted_nodes(&merged.wanted, &cluster);
-    cluster.cilium.hosts = host_settings(config, &cluster, &unlisted);
-    let mut view = PolicyView::from(cluster);
-    view.nodes.add_routes(&merged.wanted);
-    view.nodes.set_local(config, host_addresses());
-    Ok(view)
+impl PolicyView {
+    /// Builds a running node's view. Its policies were compiled from `cluster`.
+    pub(crate) fn of_node(config: &Config, merged: &MergeResult, cluster: &Cluster) -> Self {
+        let mut view = Self::from(cluster.clone());
+        view.nodes.add_routes(&merged.wanted);
+        let host = HostAddresses::read().unwrap_or_default();
+        view.nodes.set_local(config, host.own());
+        view
+    }
 }
 
 /// Checks whether a pod can start without waiting for its Pod object. That is the case if the

@@ -7,36 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
 use viaduct_config::Config;
 use viaduct_ir::gateway_address;
 use viaduct_model::{Cluster, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, PolicyEvaluation, why};
 use viaduct_reconciler::sources::MergedState;
 
-/// Returns the addresses on all interfaces of this host, except loopback addresses.
-pub(crate) fn host_addresses() -> impl Iterator<Item = IpAddr> {
-    let all = getifaddrs().into_iter().flatten();
-    // kube-proxy in IPVS mode puts the Services' addresses on this interface.
-    let addresses = all
-        .filter(|it| it.interface_name != "kube-ipvs0")
-        .filter_map(|it| {
-            let address = it.address?;
-            let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-            v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
-        });
-    addresses.filter(|it| !it.is_loopback())
-}
+use crate::util::host_addresses::{HostAddresses, is_ipv6_link_local};
 
 /// Returns the sorted addresses of Cilium's entity `host`, or none if its policies are off.
-pub(crate) fn host_entity(config: &Config) -> Vec<IpAddr> {
-    let all = config
-        .cilium_policies
-        .then(host_addresses)
-        .into_iter()
-        .flatten();
-    // Each pod interface adds a link-local address, and policies match their whole prefix.
-    let all = all.filter(|it| !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local()));
+pub(crate) fn host_entity(config: &Config, host: &HostAddresses) -> Vec<IpAddr> {
+    if !config.cilium_policies {
+        return Vec::new();
+    }
+    // Policies match the whole link-local prefix.
+    let all = host.own().filter(|it| !is_ipv6_link_local(*it));
     Vec::from_iter(all.collect::<BTreeSet<_>>())
 }
 
@@ -45,16 +30,16 @@ pub(crate) fn host_entity(config: &Config) -> Vec<IpAddr> {
 pub(crate) struct NodeAddresses {
     /// The name of this node.
     local: String,
-    nodes: BTreeMap<String, HostAddresses>,
+    nodes: BTreeMap<String, KnownNode>,
 }
 
 #[derive(Debug, Default)]
-struct HostAddresses {
+struct KnownNode {
     addresses: BTreeSet<IpAddr>,
     prefixes: Vec<IpNet>,
 }
 
-impl HostAddresses {
+impl KnownNode {
     /// Returns the node's first pod prefix in the given IP family. The first address of that prefix
     /// is the node's overlay address.
     fn first_prefix(&self, ipv6: bool) -> Option<IpNet> {
@@ -104,7 +89,7 @@ impl NodeAddresses {
     /// the node's interfaces actually have.
     pub(super) fn set_local(&mut self, config: &Config, addresses: impl Iterator<Item = IpAddr>) {
         let network = config.networks.first();
-        let host = HostAddresses {
+        let host = KnownNode {
             addresses: addresses.collect(),
             prefixes: network.map_or_else(Vec::new, |it| it.pod_prefixes.clone()),
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use viaduct_config::{Config, ForwardingMode, RoutingMode};
 
-/// Returns whether each optional feature is on. Those in [`crate::features`] add themselves.
+/// Returns whether each optional feature is on. A running feature may add itself.
 pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
     let all = [
         ("af_xdp", config.af_xdp.enabled),
@@ -14,7 +14,6 @@ pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
         ("fast_path", config.hooks.settled),
         ("flows", config.flows.enabled),
         ("gossip", config.gossip.is_some()),
-        ("host_policies", config.host_policies),
         ("ingress", config.ingress.is_some()),
         ("ipfix", config.ipfix.is_some()),
         ("kernel_fallback", config.slow_path.enabled),
@@ -31,5 +30,6 @@ pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
         ("socket_lb", config.services_at_connect),
         ("status_page", config.status_page.is_some()),
     ];
-    all.map(|(name, on)| (name.to_owned(), on)).into()
+    let all = all.into_iter().chain(crate::features::switches(config));
+    all.map(|(name, on)| (name.to_owned(), on)).collect()
 }

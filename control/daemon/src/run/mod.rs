@@ -28,10 +28,7 @@ use viaduct_reconciler::{Agent, AgentHandle, StatusHandle, has_fallback, preview
 use viaduct_router::{Router, attached_program_ids, trim_heap};
 
 use self::datapath::{data_plane, finish_takeover, install_steering_filters, record_pin_ownership};
-use self::initial_state::{
-    CachedSources, await_cluster, initial_compile, initial_egress, initial_merge,
-    initial_plan_inputs, initial_remote_pods, recover, start_encryption, start_gossip,
-};
+use self::initial_state::{await_cluster, recover, start_encryption, start_gossip};
 use self::shutdown::{
     abort_startup, announce_exit, apply_exit_policy, await_exit, end_resumed_sessions, exit_result,
     unless_stopped,
@@ -42,15 +39,13 @@ use crate::control_socket::handlers::ControlHandler;
 use crate::datapath::options::{agent_options, router_options};
 use crate::datapath::shared_router::SharedRouter;
 use crate::domains::DomainPolicies;
-use crate::egress::Egress;
 use crate::encryption::EncryptionManager;
 use crate::features::{self, Features};
-use crate::gossip::announcer::NodeAdvertiser;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd;
 use crate::kubernetes::cluster::{self, ClusterWatch};
-use crate::orchestrator::{InitialState, Orchestrator, OrchestratorHandle, Sources};
+use crate::orchestrator::{InitialState, Inputs, Orchestrator, OrchestratorHandle, Planner};
 use crate::preflight;
 use crate::process::liveness::ControlHeartbeat;
 use crate::process::locks::{NamespaceLock, is_running, lock, remove_runtime_files};
@@ -82,7 +77,7 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         // Without the file, the namespace lock still excludes a second agent.
         let _lock = unless_full(lock(&config.runtime, name))?;
         let note = StartupNote::new(&config.runtime.directory, name);
-        let mut cluster = cluster::start(config)?;
+        let mut cluster = cluster::start(config, features::watch_options(config))?;
         let bgp = BgpManager::load(config);
         let complete = async {
             let mut whole = match &mut cluster {
@@ -194,40 +189,35 @@ async fn serve(
     let _namespace = NamespaceLock::take(&config.node.name)?;
     let kernel = Kernel::open()?;
     let cluster_state = cluster.as_ref().map(|it| it.states.borrow().clone());
-    let (mut options, state) = (agent_options(config), cluster_state.as_ref());
-    let desired = recover(config, &kernel, state).await?;
-    let addresses = preview(&kernel, &options).await?.addresses;
+    let mut options = agent_options(config);
+    let desired = recover(config, &kernel, cluster_state.as_ref()).await?;
+    let mut inputs = Inputs::new(desired, preview(&kernel, &options).await?.addresses);
+    inputs.set_cluster(cluster_state);
     record_pin_ownership(config);
-    let (encryption, egress) = (EncryptionManager::new(config)?, Egress::load(config));
-    let gossip = start_gossip(&desired, addresses, &encryption, egress.as_ref(), state)?;
+    let encryption = EncryptionManager::new(config)?;
+    let mut planner = Planner::new(features::planners(config));
+    let (gossip, announcer) =
+        start_gossip(&inputs, planner.first_advertisement(&inputs), &encryption)?;
+    let handle = gossip.as_ref().map(Gossip::handle);
 
     let (services, (publisher, readers)) = (ServiceMaps::new(config), FibPublisher::new());
     let router = start_router(config, &readers)?;
-    let sources = CachedSources::new(gossip.as_ref(), state);
-    let merged = Arc::new(initial_merge(&mut options, &desired, addresses, sources));
-    let remote_pods = initial_remote_pods(config, gossip.as_ref(), &merged);
-    let cluster_state = cluster_state.map(|it| remote_pods.merge_into(it));
     let cluster_states = cluster.as_ref().map(|it| it.states.clone());
     let dns = dns::start(config, &kernel, cluster_states.clone()).await?;
     let dns_addresses = dns::serving_addresses(dns.as_deref());
-    let sources = CachedSources::new(gossip.as_ref(), cluster_state.as_ref());
+    inputs.dns.clone_from(&dns_addresses.borrow());
+    // Gossip has loaded its cached records, so routes are known before any peer responds.
+    inputs.read_gossip(handle.as_ref());
+    inputs.read_host();
     let domains = DomainPolicies::new(config, dns.clone());
-    let compiled = initial_compile(&mut options, &desired, sources, &dns_addresses, &domains);
-    let mut initial = InitialState {
-        desired,
-        merged,
-        compiled,
-        remote_pods,
-        egress,
-    };
-    initial_egress(&mut options, &mut initial, sources);
+    let initial = InitialState::new(inputs, planner, Some(Arc::clone(&domains)), &mut options);
+    let initial = Box::pin(initial).await?;
     // Bind before the pods can use up the file descriptors.
     let socket = unless_full(bind_control_socket(config))?;
     drop(note);
     let had_fallback = has_fallback(&kernel).await?;
     let starting = async {
-        let inputs = initial_plan_inputs(&options, &initial.desired, &initial.merged, sources);
-        start_encryption(&encryption, inputs, &mut options, addresses).await?;
+        start_encryption(&encryption, &initial, &mut options).await?;
         let plane = data_plane(config, router.clone(), &services);
         Ok(Box::pin(Agent::start(options, publisher, plane)).await?)
     };
@@ -238,16 +228,13 @@ async fn serve(
         return abort_startup(config, &kernel, router, &encryption, had_fallback, error).await;
     };
     encryption.confine_vxlan_devices(&agent.status().get());
-    let handle = gossip.as_ref().map(Gossip::handle);
-    let sources = Sources {
-        gossip: handle.clone(),
-        cluster: cluster_states,
-        dns: dns_addresses,
-        hang_up,
-    };
-    let announcer = NodeAdvertiser::new(handle.clone(), addresses, encryption.advertisements());
-    let (mut orchestrator, changes) =
-        Orchestrator::new(initial, sources, agent.status(), agent.handle(), announcer)?;
+    let (mut orchestrator, changes) = Orchestrator::new(
+        initial,
+        handle.clone(),
+        agent.status(),
+        agent.handle(),
+        announcer,
+    )?;
     let flow_thread = start_flow_thread(&router, &changes, agent.status())?;
     let (states, nodes) = (changes.states(), handle.as_ref().map(GossipHandle::nodes));
     let encrypting = encryption.run(states, nodes, agent.status(), agent.handle(), &kernel);
@@ -285,7 +272,7 @@ async fn serve(
     // Of these tasks, only the reconciler ever returns.
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
-        never = orchestrator.run() => match never {},
+        never = orchestrator.run(cluster_states, dns_addresses, hang_up) => match never {},
         never = background => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
         never = run_gossip(gossip) => match never {},
@@ -351,7 +338,7 @@ async fn background_tasks(
 ) -> Infallible {
     let states = handler.orchestrator.states();
     let is_ready = async || {
-        let services = handler.orchestrator.state().services;
+        let services = handler.orchestrator.state().services.clone();
         handler.services.await_frontends(services.as_deref()).await
             && not_ready(&handler.troubles().await).is_none()
     };

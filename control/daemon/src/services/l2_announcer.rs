@@ -98,8 +98,8 @@ pub(crate) async fn run(
     let mut waiting_since = None;
     loop {
         let state = states.borrow_and_update().clone();
-        let config = state.desired;
-        if let Some(cluster_state) = state.cluster
+        let config = &state.desired;
+        if let Some(cluster_state) = &state.cluster
             && cluster_state.synced
             && config.config().load_balancer.is_some()
         {
@@ -128,11 +128,11 @@ pub(crate) async fn run(
             });
             let inputs = ElectionInputs {
                 live: live_nodes(config.config(), &cluster_state.cluster, nodes.as_ref()),
-                backends: backends.update(config.config(), &cluster_state),
+                backends: backends.update(config.config(), cluster_state),
                 facts,
                 bgp: config.config().bgp.clone(),
-                cluster: cluster_state.cluster,
-                assigned: state.assigned,
+                cluster: Arc::clone(&cluster_state.cluster),
+                assigned: Arc::clone(&state.assigned),
                 balancer: config.config().load_balancer.clone(),
                 joined: joined && balancer.has_datapath,
             };

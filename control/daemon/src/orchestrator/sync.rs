@@ -1,0 +1,117 @@
+//! Derives and applies the plan of a running agent, and publishes the result.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::Orchestrator;
+use super::apply::{Step, apply};
+use crate::state::desired::DesiredState;
+
+impl Orchestrator {
+    /// Applies the current inputs. If the reconciler rejects the routes, the previous ones stay in
+    /// use, and the next call tries again.
+    pub(super) async fn sync(&mut self) {
+        let error = self.plan_and_apply().await.err();
+        self.publish(error.map(|it| format!("{it:#}").into()));
+    }
+
+    /// Replaces the desired state.
+    ///
+    /// # Errors
+    /// If gossip or the reconciler rejects `change`, which is then undone.
+    pub(super) async fn apply_change(&mut self, change: DesiredState) -> anyhow::Result<()> {
+        let change = Arc::new(change);
+        self.inputs.next = Some(Arc::clone(&change));
+        let result = self.plan_and_apply().await;
+        self.inputs.next = None;
+        if result.is_ok() {
+            self.inputs.desired = change;
+            self.publish(None);
+        } else {
+            let config = self.inputs.desired.config();
+            self.announcer.reannounce(config).await;
+            self.sync().await;
+        }
+        result
+    }
+
+    async fn plan_and_apply(&mut self) -> anyhow::Result<()> {
+        self.inputs.has_underlay = self.status.get().underlay_lost.is_none();
+        let inputs = self.inputs.clone();
+        let planning = (self.compile_thread).run(&mut self.planner, move |planner| {
+            planner.plan(&inputs, Instant::now())
+        });
+        let plan = planning.await;
+        let mut installed = std::mem::take(&mut self.installed);
+        let execute = async |step| self.execute(step).await;
+        let result = Box::pin(apply(&mut installed, &plan, execute)).await;
+        self.installed = installed;
+        result
+    }
+
+    /// Sends one step to gossip or the reconciler. A request without a reply fails only if its task
+    /// has exited, and then the agent exits too.
+    async fn execute(&mut self, step: Step<'_>) -> anyhow::Result<()> {
+        let desired = Arc::clone(self.inputs.target());
+        match step {
+            Step::Announce => self.announcer.announce(desired.config()).await?,
+            Step::AdvertisePods(pods) => self.announcer.advertise_pods(pods).await,
+            Step::AdvertisePart(name, part) => {
+                let config = desired.config();
+                self.announcer.advertise_part(config, name, part).await;
+            }
+            Step::SeedPeers(peers) => {
+                if let Some(gossip) = &self.gossip {
+                    let _ = gossip.set_peers(peers.to_vec()).await;
+                }
+            }
+            Step::DnsFallbacks(servers) => {
+                let _ = self.agent.set_dns_fallbacks(servers.clone()).await;
+            }
+            Step::Services(services) => {
+                let ruleset = self.compile_thread.run(&mut self.rulesets, move |it| {
+                    it.services(desired.config(), &services)
+                });
+                let _ = self.agent.set_services(ruleset.await).await;
+            }
+            Step::Egress(rules) => {
+                let _ = self.agent.set_egress(rules).await;
+            }
+            Step::Policies(policies) => {
+                let ruleset = self.compile_thread.run(&mut self.rulesets, move |it| {
+                    it.policies(desired.config(), &policies)
+                });
+                let _ = self.agent.set_policies(ruleset.await).await;
+            }
+            Step::PodsAndRoutes(wanted) => {
+                let routes = wanted.routes.clone();
+                self.agent.reconfigure(wanted.ports.clone(), routes).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes a snapshot of the installed plan, unless the last snapshot shows it. `problem` is
+    /// the reason why the routes are outdated.
+    fn publish(&self, problem: Option<Arc<str>>) {
+        if let Some(gossip) = &self.gossip {
+            gossip.set_allowed_addresses(&self.installed.merged.gossip_addresses);
+        }
+        self.published.send_if_modified(|state| {
+            if state.problem == problem
+                && Arc::ptr_eq(&state.desired, &self.inputs.desired)
+                && state.plan.is_same_for_readers(&self.installed)
+            {
+                return false;
+            }
+            if let Some(why) = problem.as_ref().filter(|_| state.problem != problem) {
+                tracing::error!("updates from other nodes are not being applied: {why}");
+            }
+            state.desired = Arc::clone(&self.inputs.desired);
+            state.plan = Arc::new(self.installed.clone());
+            state.has_had_node_route |= self.installed.merged.has_node_route();
+            state.problem = problem;
+            true
+        });
+    }
+}
