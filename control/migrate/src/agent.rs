@@ -50,7 +50,7 @@ pub(super) fn check(verdicts: &mut Verdicts, mut config: Config) -> anyhow::Resu
     for problem in of_policies.chain(cluster.refused_services().filter(|_| config.services)) {
         verdicts.add_problem(Verdict::Refused, &problem);
     }
-    let mut allocator = AddressAssigner::default();
+    let mut allocator = AddressAssigner::for_this_host(&config);
     let served = allocator.update(&config, &cluster);
     let assigned = allocator.assigned();
     for problem in &assigned.problems {

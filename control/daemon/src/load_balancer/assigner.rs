@@ -21,6 +21,7 @@ use super::{
     subnets,
 };
 use crate::state::merge::MergeResult;
+use crate::util::host_addresses::HostAddresses;
 
 /// The cluster's Services, each with only the IP addresses that it is allowed to use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,6 +80,7 @@ pub struct AddressAssigner {
     /// Maps underlay addresses to node names. The map covers this node and every node to which this
     /// node has a route.
     routed: BTreeMap<IpAddr, String>,
+    subnets: BTreeSet<IpNet>,
     /// The egress IPs that a live gateway holds.
     egress_ips: BTreeSet<IpAddr>,
     holders: Holders,
@@ -109,6 +111,21 @@ impl AddressAssigner {
         let peers = advertised::peer_tables(nodes, &config.node.name);
         if peers != self.peers {
             (self.peers, self.inputs) = (peers, None);
+        }
+    }
+
+    /// Creates an assigner that knows this host's subnets, for use without an agent.
+    pub fn for_this_host(config: &Config) -> Self {
+        let mut assigner = Self::default();
+        assigner.set_host(config, &HostAddresses::read().unwrap_or_default());
+        assigner
+    }
+
+    /// Updates the subnets of the underlay interface.
+    pub(crate) fn set_host(&mut self, config: &Config, host: &HostAddresses) {
+        let subnets = subnets::of_underlay(config, host);
+        if subnets != self.subnets {
+            (self.subnets, self.inputs) = (subnets, None);
         }
     }
 
@@ -250,9 +267,7 @@ impl AddressAssigner {
             ..AssignedServices::default()
         };
         let balancer = config.load_balancer.as_ref();
-        if balancer.is_some() {
-            assigned.subnets = subnets::of_interface(&config.underlay.interface);
-        }
+        assigned.subnets.clone_from(&self.subnets);
         let Some(balancer) = balancer.filter(|_| config.uses_manifests()) else {
             return assigned;
         };

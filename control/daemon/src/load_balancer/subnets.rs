@@ -5,25 +5,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::SockaddrStorage;
-use viaduct_config::LoadBalancerConfig;
+use viaduct_config::{Config, LoadBalancerConfig};
 
-/// Returns the subnets of the addresses on `interface`. On failure, logs the error and returns an
-/// empty set.
-pub(super) fn of_interface(interface: &str) -> BTreeSet<IpNet> {
-    let all = getifaddrs()
-        .inspect_err(|error| tracing::warn!("cannot list the subnets of {interface}: {error}"));
-    let all = all.into_iter().flatten();
-    all.filter(|it| it.interface_name == interface)
-        .filter_map(|it| IpNet::with_netmask(ip(&it.address?)?, ip(&it.netmask?)?).ok())
-        .map(|it| it.trunc())
-        .collect()
-}
+use crate::util::host_addresses::HostAddresses;
 
-fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-    v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
+/// Returns the subnets of the underlay interface, or none if the load balancer is off.
+pub(super) fn of_underlay(config: &Config, host: &HostAddresses) -> BTreeSet<IpNet> {
+    let is_on = config.load_balancer.is_some();
+    let all = host.all.iter();
+    let on_underlay = all.filter(|it| is_on && it.label == config.underlay.interface);
+    on_underlay.map(|it| it.subnet).collect()
 }
 
 /// Returns two sets of special addresses in `subnets`. The first holds the addresses that

@@ -38,6 +38,7 @@ impl ServicePlanner {
         // The election follows, so this node's claims are those of the previous plan.
         assigner.set_egress_ips(held_ips(&plan.egress.claims, gossip, &state.cluster));
         assigner.set_routes(config, &plan.merged, inputs.underlay);
+        assigner.set_host(config, &inputs.host);
         assigner.track_holders(config, state.synced);
         let cluster = assigner.update(config, &state.cluster);
         plan.assigned = assigner.assigned();
