@@ -98,7 +98,7 @@ fn add(
     environment: &CniEnvironment,
     input: &Value,
 ) -> Result<Value, CniError> {
-    chain::check(&configuration.name)?;
+    chain::check(&configuration.name, configuration.runtime.bandwidth)?;
     configuration.runtime.check()?;
     let labels = labels(input)?;
     let namespace = environment.open_netns()?;

@@ -222,28 +222,41 @@ fn unusable_ipam_result_is_released() {
     }
 }
 
-/// Checks that the plugin rejects a CNI chain that includes `bandwidth`. A plugin receives only its
-/// own configuration, so it must read the runtime's configuration files to see the chain.
+/// A plugin receives only its own configuration, so it must read the runtime's configuration files
+/// to see the chain.
 #[test]
-fn chained_bandwidth_plugin_is_rejected() {
+fn chained_bandwidth_plugin_is_rejected_only_if_it_may_get_a_limit() {
     let directory = tempfile::tempdir().expect("a folder");
     let path = directory.path().to_str().expect("text");
     let with = [&GOOD[..], &[("NETCONFPATH", path)]].concat();
-    let list = |name: &str, plugin: &str| {
-        let plugins = json!([{ "type": "viaduct-cni" }, { "type": plugin }]);
+    let add = |name: &str, plugins: [&Value; 2], rate: u32| {
         let list = json!({ "cniVersion": "1.0.0", "name": name, "plugins": plugins });
         let file = directory.path().join("10-pods.conflist");
         std::fs::write(file, list.to_string()).expect("written");
-        expect_error("ADD", &with, &config("1.0.0"))
+        let mut input = config("1.0.0");
+        input["runtimeConfig"] = json!({ "bandwidth": { "egressRate": rate } });
+        expect_error("ADD", &with, &input)
     };
-    let (code, message) = list("pods", "bandwidth");
-    assert!(
-        code == 7 && message.contains("the capability \"bandwidth\""),
-        "{code} {message}"
-    );
-    // Other plugins and other networks pass the check, and fail only because there is no agent.
-    assert_eq!(list("pods", "tuning").0, 11);
-    assert_eq!(list("others", "bandwidth").0, 11);
+    let viaduct = json!({ "type": "viaduct-cni", "capabilities": { "bandwidth": true } });
+    let uninformed = json!({ "type": "viaduct-cni" });
+    let bandwidth = json!({ "type": "bandwidth", "capabilities": { "bandwidth": true } });
+    let fixed = json!({ "type": "bandwidth", "egressRate": 1_000_000, "egressBurst": 100_000 });
+    let tuning = json!({ "type": "tuning" });
+    for (plugins, rate) in [
+        ([&viaduct, &bandwidth], 1_000_000),
+        ([&viaduct, &fixed], 0),
+        ([&uninformed, &bandwidth], 0),
+    ] {
+        let (code, message) = add("pods", plugins, rate);
+        assert!(
+            code == 7 && message.contains("the capability \"bandwidth\""),
+            "{plugins:?}: {code} {message}"
+        );
+    }
+    // These pass the check, and fail only because there is no agent.
+    assert_eq!(add("pods", [&viaduct, &bandwidth], 0).0, 11);
+    assert_eq!(add("pods", [&viaduct, &tuning], 1_000_000).0, 11);
+    assert_eq!(add("others", [&viaduct, &fixed], 0).0, 11);
 }
 
 #[test]
