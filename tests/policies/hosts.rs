@@ -87,6 +87,15 @@ fn policies_are_audited_enforced_explained_and_turned_off() {
         preview.contains("world") && preview.contains("failsafe"),
         "{preview}"
     );
+    let low_ports = "ingress: [{fromEntities: [cluster], \
+        toPorts: [{ports: [{port: '1', endPort: 100, protocol: TCP}]}]}]";
+    fs::write(&file, policy("", low_ports)).expect("written");
+    let (_, preview) = cluster.agents[0].command(&format!("policy check {}", file.display()));
+    // The failsafe list keeps SSH open.
+    for ports in ["1-21", "23-100"] {
+        let expected = format!(", tcp ports {ports}\n  newly denied from: world\n");
+        assert!(preview.contains(&expected), "{preview}");
+    }
 
     cluster.bed.manifest("policy.yaml", &policy("", RULES));
     await_ports(outside, NODE, &[22, 80]);

@@ -88,7 +88,8 @@ pub(crate) fn policy_check_text(reply: &PolicyCheck) -> String {
     };
     for it in &reply.differences {
         let servers = group_text(&it.to);
-        let _ = writeln!(out, "\n{servers}, {} port {}", it.protocol, it.port);
+        let ports = ports_text(&it.protocol, [it.port, it.last_port.unwrap_or(it.port)]);
+        let _ = writeln!(out, "\n{servers}, {ports}");
         for (all, change) in [
             (&it.denied, "newly denied from"),
             (&it.allowed, "newly allowed from"),
@@ -131,8 +132,15 @@ fn access_text(access: &DomainAccess) -> String {
     };
     match access.protocol.as_ref().zip(access.ports) {
         None => name,
-        Some((protocol, [port, last])) if port == last => format!("{name}, {protocol} port {port}"),
-        Some((protocol, [first, last])) => format!("{name}, {protocol} ports {first}-{last}"),
+        Some((protocol, ports)) => format!("{name}, {}", ports_text(protocol, ports)),
+    }
+}
+
+fn ports_text(protocol: &str, [first, last]: [u16; 2]) -> String {
+    if first == last {
+        format!("{protocol} port {first}")
+    } else {
+        format!("{protocol} ports {first}-{last}")
     }
 }
 

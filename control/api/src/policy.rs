@@ -180,7 +180,7 @@ pub struct PolicyCheck {
     pub warnings: Vec<String>,
 }
 
-/// The clients that would lose or gain access to one port of a group of pods.
+/// The clients that would lose or gain access to a port, or a range, of a group of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PortDifference {
@@ -188,8 +188,11 @@ pub struct PortDifference {
     pub to: PodGroup,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The destination port.
+    /// The destination port, or the first port of a range.
     pub port: u16,
+    /// The last port of a range. `None` for a single port.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_port: Option<u16>,
     /// The clients that would be newly denied.
     pub denied: Vec<PodGroup>,
     /// The clients that would be newly allowed.

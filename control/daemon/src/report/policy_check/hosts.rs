@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_api::policy::{PodGroup, PortDifference};
-use viaduct_ir::{DirectionRules, Isolation, Policies, PolicyPeers, Protocol};
+use viaduct_ir::{DirectionRules, Isolation, Policies, PolicyPeers, PolicyPortRange, Protocol};
 use viaduct_model::Cluster;
 use viaduct_policy::policies;
 
-/// The most ports, and the most peers of each kind, that are compared.
+/// The most port ranges, and the most peers of each kind, that are compared.
 const MAX_SAMPLES: usize = 64;
 /// Documentation addresses (RFC 5737, RFC 3849), which stand for any external peer.
 const WORLD: [&str; 2] = ["203.0.113.255", "2001:db8:ffff::ffff"];
@@ -25,7 +25,7 @@ pub(super) fn warnings(file: &Cluster) -> Vec<String> {
     if file.cilium.hosts.is_some() && specs.any(|it| !it.is_empty()) {
         all.push(format!(
             "host policies are checked only for node {node}, on up to {MAX_SAMPLES} of the ports \
-             that they name, and not against traffic. To find other traffic, audit them"
+             and ranges that they name, and not against traffic. To find other traffic, audit them"
         ));
     }
     all
@@ -42,37 +42,50 @@ pub(super) fn differences(clusters: [&Cluster; 2]) -> Vec<PortDifference> {
     let mut found = BTreeMap::<_, [BTreeSet<String>; 2]>::new();
     for is_ingress in [true, false] {
         let both = compiled.each_ref().map(|it| rules_of(it, is_ingress));
-        let (peers, ports) = samples(clusters[0], both);
+        let peers = named_peers(clusters[0], both);
+        let ports = named_ports(both);
         for (name, address) in &peers {
-            for &(protocol, port) in ports.iter().take(MAX_SAMPLES) {
-                let [before, after] = [0, 1].map(|at: usize| {
+            let verdicts = |ports: &PolicyPortRange| {
+                [0, 1].map(|at: usize| {
+                    let sets = &compiled[at].sets;
                     both[at]
-                        .is_none_or(|it| it.accepts(&compiled[at].sets, *address, protocol, port))
-                });
+                        .is_none_or(|it| it.accepts(sets, *address, ports.protocol, ports.first))
+                })
+            };
+            let runs = ports.chunk_by(|low, high| {
+                low.protocol == high.protocol
+                    && low.last + 1 == high.first
+                    && verdicts(low) == verdicts(high)
+            });
+            for run in runs {
+                let [before, after] = verdicts(&run[0]);
                 if before != after {
                     let (client, server) = if is_ingress {
                         (name, &host)
                     } else {
                         (&host, name)
                     };
-                    let clients = found.entry((server.clone(), protocol, port)).or_default();
+                    let ports = PolicyPortRange {
+                        last: run[run.len() - 1].last,
+                        ..run[0]
+                    };
+                    let clients = found.entry((server.clone(), ports)).or_default();
                     clients[usize::from(after)].insert(client.clone());
                 }
             }
         }
     }
-    let all = found
-        .into_iter()
-        .map(|((server, protocol, port), clients)| {
-            let [denied, allowed] = clients.map(|it| it.into_iter().map(group).collect::<Vec<_>>());
-            PortDifference {
-                to: group(server),
-                protocol: protocol.to_string(),
-                port,
-                denied,
-                allowed,
-            }
-        });
+    let all = found.into_iter().map(|((server, ports), clients)| {
+        let [denied, allowed] = clients.map(|it| it.into_iter().map(group).collect::<Vec<_>>());
+        PortDifference {
+            to: group(server),
+            protocol: ports.protocol.to_string(),
+            port: ports.first,
+            last_port: (ports.last != ports.first).then_some(ports.last),
+            denied,
+            allowed,
+        }
+    });
     all.collect()
 }
 
@@ -82,26 +95,53 @@ fn rules_of(policies: &Policies, is_ingress: bool) -> Option<&DirectionRules> {
     rules.as_deref()
 }
 
-type Samples = (Vec<(String, IpAddr)>, BTreeSet<(Protocol, u16)>);
+/// Returns the ports that the policies name, as sorted ranges within which no verdict changes.
+fn named_ports(rules: [Option<&DirectionRules>; 2]) -> Vec<PolicyPortRange> {
+    // HTTPS stands for the ports that no rule names.
+    let https = PolicyPortRange {
+        protocol: Protocol::Tcp,
+        first: 443,
+        last: 443,
+    };
+    let mut named = BTreeSet::from([&https]);
+    let mut failsafe = Vec::new();
+    for rules in rules.into_iter().flatten() {
+        named.extend((rules.regular.iter()).flat_map(|it| it.1.ports.iter().flatten()));
+        failsafe.extend((rules.admin.iter()).flat_map(|it| it.1.ports.iter().flatten()));
+    }
+    let mut starts = BTreeSet::new();
+    for range in named.iter().chain(&failsafe) {
+        // No connection has port 0.
+        starts.insert((range.protocol, range.first.max(1)));
+        starts.extend(range.last.checked_add(1).map(|it| (range.protocol, it)));
+    }
+    let ranges = starts.iter().map(|&(protocol, first)| {
+        let next = starts
+            .range((protocol, first)..=(protocol, u16::MAX))
+            .nth(1);
+        PolicyPortRange {
+            protocol,
+            first,
+            last: next.map_or(u16::MAX, |it| it.1 - 1),
+        }
+    });
+    let is_named = |range: &PolicyPortRange| {
+        (named.iter())
+            .any(|it| it.protocol == range.protocol && it.numbers().contains(&range.first))
+    };
+    ranges.filter(is_named).take(MAX_SAMPLES).collect()
+}
 
-/// Returns the named peers and the ports on which `rules` are compared.
-fn samples(cluster: &Cluster, rules: [Option<&DirectionRules>; 2]) -> Samples {
-    let (mut cidrs, mut ports) = (BTreeSet::<IpNet>::new(), BTreeSet::new());
+/// Returns the peers on which `rules` are compared, each with its name.
+fn named_peers(cluster: &Cluster, rules: [Option<&DirectionRules>; 2]) -> Vec<(String, IpAddr)> {
+    let mut cidrs = BTreeSet::<IpNet>::new();
     for (_, rule) in rules.into_iter().flatten().flat_map(|it| &it.regular) {
-        ports.extend(
-            rule.ports
-                .iter()
-                .flatten()
-                .map(|it| (it.protocol, it.first)),
-        );
         for peer in &rule.peers {
             if let PolicyPeers::Block { prefix, .. } = peer {
                 cidrs.extend((prefix.prefix_len() > 0).then_some(*prefix));
             }
         }
     }
-    // HTTPS stands for the ports that no rule names.
-    ports.insert((Protocol::Tcp, 443));
     let node = &cluster.host.0;
     let world = WORLD.iter().filter_map(|it| it.parse::<IpAddr>().ok());
     let mut peers: Vec<_> = world.map(|it| ("world".to_owned(), it)).collect();
@@ -120,7 +160,7 @@ fn samples(cluster: &Cluster, rules: [Option<&DirectionRules>; 2]) -> Samples {
     for (name, pod) in pods.take(MAX_SAMPLES) {
         peers.extend(pod.addresses.iter().map(|it| (name.to_string(), *it)));
     }
-    (peers, ports)
+    peers
 }
 
 fn group(name: String) -> PodGroup {

@@ -41,6 +41,7 @@ pub fn check_policies(cluster: &Cluster, text: &str) -> anyhow::Result<PolicyChe
         to: pod_group(&it.to),
         protocol: it.protocol.to_string(),
         port: it.port,
+        last_port: None,
         denied: it.denied.iter().map(pod_group).collect(),
         allowed: it.allowed.iter().map(pod_group).collect(),
     });
