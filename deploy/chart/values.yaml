@@ -36,7 +36,7 @@ memif:
 # Enforces NetworkPolicy and ClusterNetworkPolicy.
 policies:
   enabled: true
-  # Also enforces CiliumNetworkPolicy and CiliumClusterwideNetworkPolicy.
+  # Also enforces CiliumNetworkPolicy and CiliumClusterwideNetworkPolicy, and adds missing CRDs.
   cilium: false
   # Cilium's `cluster.name`, for policies that select pods by it. Empty means "default".
   ciliumClusterName: ""

@@ -190,7 +190,7 @@ def effect(objects):
     found = {account: sorted(permissions(objects, account)) for account in ("viaduct", "viaduct-ingress")}
     found["viaduct.toml"] = config
     for key, it in objects.items():
-        if not re.search("Role|ConfigMap|Secret", key[0]):
+        if not re.search("Role|ConfigMap|Secret|CustomResourceDefinition", key[0]):
             found[" ".join(key)] = it
         if key[0] == "DaemonSet":
             it["spec"]["template"]["metadata"].pop("annotations", None)
@@ -267,6 +267,22 @@ def runs_only_on_linux():
     objects, names = render(EVERYTHING), ("viaduct", "viaduct-ingress")
     pods = {it: objects["DaemonSet", "viaduct", it]["spec"]["template"]["spec"] for it in names}
     return [name for name, pod in pods.items() if pod.get("nodeSelector", {}).get("kubernetes.io/os") != "linux"]
+
+
+def definitions_follow_their_switches() -> list[str]:
+    """Checks that each of Cilium's features brings the CRDs of the kinds that it reads."""
+    policies = ["CiliumCIDRGroup", "CiliumClusterwideNetworkPolicy", "CiliumNetworkPolicy"]
+    expected = {
+        "policies.cilium=false": [],
+        "policies.cilium=true": policies,
+        "policies.cilium=true,policies.host=true": policies,
+        "egressGateway.enabled=true": ["CiliumEgressGatewayPolicy"],
+    }
+    found = {}
+    for setting in expected:
+        definitions = [it for key, it in render(setting).items() if key[0] == "CustomResourceDefinition"]
+        found[setting] = sorted(it["spec"]["names"]["kind"] for it in definitions)
+    return differences(expected, found)
 
 
 def rejects_bad_values():
@@ -580,6 +596,7 @@ def check():
         "the kustomization and the chart agree": kustomization_agrees(),
         "each switch grants only its own permissions": least_privilege(),
         "the DaemonSets select Linux nodes": runs_only_on_linux(),
+        "Cilium's features bring their CRDs": definitions_follow_their_switches(),
         "the chart rejects bad values": rejects_bad_values(),
         "the agent accepts each platform's configuration": configurations_are_valid(),
         "configuration keys pass through the chart": config_passes_through(),

@@ -1,5 +1,11 @@
 {{- /* An existing CRD stays as it is. Its annotation keeps ours once it leaves the release. */}}
-{{- $enabled := dict "host-policies" .Values.policies.host "egress-policies" (.Values.egressGateway).enabled }}
+{{- $cilium := .Values.policies.cilium }}
+{{- $enabled := dict
+  "network-policies" $cilium
+  "host-policies" $cilium
+  "cidr-groups" $cilium
+  "egress-policies" (.Values.egressGateway).enabled
+}}
 {{- range $file, $isOn := $enabled }}
 {{- $text := $.Files.Get (printf "definitions/%s.yaml" $file) }}
 {{- if $isOn }}
