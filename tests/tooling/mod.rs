@@ -3,6 +3,7 @@
 mod architecture;
 mod counts;
 mod demo;
+mod help;
 mod installed;
 mod kernel_pktgen;
 mod leftovers;
