@@ -7,7 +7,7 @@ use std::path::Path;
 use super::shell;
 
 /// The manual's pages that are not directly in `docs/`.
-const OTHER_PAGES: [&str; 11] = [
+const OTHER_PAGES: [&str; 12] = [
     "README.md",
     "CHANGELOG.md",
     "SECURITY.md",
@@ -15,6 +15,7 @@ const OTHER_PAGES: [&str; 11] = [
     "examples/README.md",
     "docs/internals/architecture.md",
     "docs/internals/benchmarks.md",
+    "docs/internals/bounds.md",
     "docs/internals/datapath.md",
     "docs/internals/gossip-protocol.md",
     "docs/internals/state.md",
