@@ -111,7 +111,8 @@ fn check_allocation(
     for (name, why) in &result.problems {
         let cause = format!("the Service {why}");
         let effect = "the request is not met";
-        let fix = "add addresses to a pool in [load_balancer], or change what the Service requests";
+        let fix = "add addresses to a pool in [load_balancer] (chart value loadBalancer.pools), \
+                   or change what the Service requests";
         let texts = [FIELD, &cause, effect, fix];
         verdicts.add_named(&format!("Service {name}"), finding(Verdict::Refused, texts));
     }

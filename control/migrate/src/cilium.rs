@@ -25,7 +25,8 @@ const HOSTS: [&str; 4] = [
     "nodeSelector",
     "it is a host policy",
     "the failsafe list overrides it, and other nodes' masqueraded pods count as `remote-node`",
-    "review `host_failsafe` in [kubernetes], and audit the policy first",
+    "review `host_failsafe` in [kubernetes] (chart value policies.hostFailsafe), and audit the \
+     policy first",
 ];
 const SOME_NODE_SELECTORS: [&str; 4] = [
     "spec.selectors",

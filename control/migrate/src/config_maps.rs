@@ -76,7 +76,8 @@ pub(super) fn check(verdicts: &mut Verdicts, config: &Config, replaces_metallb: 
                 "",
                 "flannel enforces no policies",
                 "the policy takes effect, unless another program already enforces it",
-                "review it, or set `policies = false` in [kubernetes]",
+                "review it, or set `policies = false` in [kubernetes] (chart value \
+                 policies.enabled)",
             ];
             verdicts.add(index, finding(Verdict::Differs, texts));
         }

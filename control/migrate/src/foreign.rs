@@ -24,7 +24,7 @@ const REPLACED: [(&str, &str); 6] = [
     ),
     (
         "AddressPool CiliumLoadBalancerIPPool",
-        "add the ranges to [[load_balancer.pools]]",
+        "add the ranges to [[load_balancer.pools]] (chart value loadBalancer.pools)",
     ),
     (
         "CiliumL2AnnouncementPolicy",

@@ -61,7 +61,8 @@ pub(super) fn check(
             }
             _ if !is_web(object) => {}
             _ if !is_watched => {
-                let cause = "`namespaces` in [ingress] lacks this namespace";
+                let cause = "`namespaces` in [ingress] (chart value ingress.namespaces) lacks this \
+                             namespace";
                 let texts = ["", cause, "the object is ignored", "add the namespace"];
                 verdicts.add(index, finding(Verdict::Refused, texts));
             }
@@ -69,7 +70,7 @@ pub(super) fn check(
                 && group(object) == GATEWAY_API
                 && kind != "BackendTLSPolicy" =>
             {
-                let cause = "`gateway_api` in [ingress] is off";
+                let cause = "`gateway_api` in [ingress] (chart value gatewayAPI.enabled) is off";
                 let texts = ["", cause, "the object is ignored", "turn it on"];
                 verdicts.add(index, finding(Verdict::Refused, texts));
             }

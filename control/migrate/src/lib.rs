@@ -119,14 +119,16 @@ pub fn missing_grants(options: &MigrationOptions) -> anyhow::Result<Vec<Finding>
     let hosts = grants.shared_hosts.iter().map(|(host, namespaces)| {
         format!(
             "Ingresses are refused because namespaces compete for a host. If they should share \
-             it, add {host:?} = {:?} to `shared_hosts` in [ingress]",
+             it, add {host:?} = {:?} to `shared_hosts` in [ingress] (chart value \
+             ingress.sharedHosts)",
             Vec::from_iter(namespaces)
         )
     });
     let services = grants.auth_services.iter().map(|it| {
         format!(
             "an auth-url is refused because it leaves its namespace. If all Ingresses may use \
-             its target, add {it:?} to `auth_services` in [ingress]"
+             its target, add {it:?} to `auth_services` in [ingress] (chart value \
+             ingress.authServices)"
         )
     });
     Ok(hosts.chain(services).map(Finding::warning).collect())

@@ -152,7 +152,8 @@ impl NotEnforced {
     pub fn turned_off() -> Self {
         Self {
             cause: "`policies` is off in [kubernetes]".to_owned(),
-            fix: "set `policies = true` in [kubernetes], unless another program enforces policies"
+            fix: "set `policies = true` in [kubernetes] (chart value policies.enabled), unless \
+                  another program enforces policies"
                 .to_owned(),
         }
     }

@@ -236,7 +236,8 @@ impl BackendResolver<'_> {
                 "the ingress does not use such endpoints",
                 format!(
                     "list {namespace} in the annotation {AUTH_CLIENTS_ANNOTATION} of the target's \
-                     Service, or that Service in `auth_services` of [ingress]"
+                     Service, or that Service in `auth_services` of [ingress] (chart value \
+                     ingress.authServices)"
                 ),
             )
         }));

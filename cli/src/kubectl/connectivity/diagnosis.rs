@@ -66,8 +66,8 @@ impl CheckKind {
     fn likely_cause(self, failed: &BTreeSet<Self>, mtu_shortfall: usize) -> String {
         let pods = [Self::SameNode, Self::BetweenNodes];
         let broken = pods.iter().any(|it| failed.contains(it));
-        let services = "run kube-proxy on these nodes, or set `services = true` in [kubernetes] of Viaduct's \
-             configuration";
+        let services = "run kube-proxy on these nodes, or set `services = true` in [kubernetes] \
+             (chart value services.enabled)";
         match self {
             Self::SameNode => {
                 "the node does not forward between its own pods: `kubectl viaduct status` shows \
@@ -98,7 +98,7 @@ impl CheckKind {
             }
             Self::DnsName => {
                 "cluster DNS does not respond. Check that its pods are running, or enable \
-                 Viaduct's DNS: [dns] in its configuration"
+                 Viaduct's DNS: [dns] in its configuration (chart value dns.enabled)"
                     .into()
             }
             Self::NodePort => {
@@ -114,7 +114,7 @@ impl CheckKind {
             }
             Self::Denied => {
                 "network policies are not enforced there: set `policies = true` in [kubernetes] \
-                 of Viaduct's configuration"
+                 (chart value policies.enabled)"
                     .into()
             }
         }

@@ -252,7 +252,7 @@ impl ControlHandler {
 fn services(state: &StateSnapshot, name: Option<&str>) -> anyhow::Result<Services> {
     let (services, cluster_state) = state.services.as_ref().zip(state.cluster.as_ref()).context(
         "this node does not load-balance Services: its configuration has no `services = true` in \
-         [kubernetes]",
+         [kubernetes] (chart value services.enabled)",
     )?;
     Ok(report::services(services, &cluster_state.cluster, name))
 }

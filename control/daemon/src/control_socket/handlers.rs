@@ -153,7 +153,10 @@ impl ControlHandler {
 
     pub(super) fn gossip(&self) -> anyhow::Result<&GossipHandle> {
         let gossip = self.gossip.as_ref();
-        gossip.context("this command needs gossip, and this node's configuration has no [gossip]")
+        gossip.context(
+            "this command needs gossip, and this node's configuration has no [gossip] (chart value \
+             gossip.enabled)",
+        )
     }
 
     pub(super) async fn gossip_status(&self) -> Option<GossipStatus> {

@@ -32,7 +32,12 @@ impl DomainStatus {
     ) -> Self {
         let mut causes: Vec<String> = match proxy {
             Ok(proxy) => (proxy.problems().iter())
-                .map(|it| format!("the DNS proxy {it}; set another `proxy_port` in [domains]"))
+                .map(|it| {
+                    format!(
+                        "the DNS proxy {it}; set another `proxy_port` in [domains] (chart value \
+                         policies.domains.proxyPort)"
+                    )
+                })
                 .collect(),
             Err(error) => vec![format!("cannot start the DNS proxy: {error}")],
         };
@@ -99,7 +104,8 @@ fn without_dns(config: &DomainsConfig, plan: &DnsProxyPlan) -> impl Iterator<Ite
             .unwrap_or("kube-system/kube-dns, or a similar one,");
         (
             format!("the agent knows no Service {service} with a ready endpoint"),
-            "set `dns_service` in [domains] to the cluster's DNS, and let the agent list it",
+            "set `dns_service` in [domains] (chart value policies.domains.dnsService) to the \
+             cluster's DNS, and let the agent list it",
         )
     } else {
         (
@@ -132,7 +138,9 @@ fn at_limit(config: &DomainsConfig, state: &State) -> impl Iterator<Item = Probl
             "",
             format!("{owner} has reached the limit of {limit} addresses of domain names"),
             "the least recently used addresses are denied early",
-            format!("raise `{key}` or lower `min_ttl_s` in [domains]"),
+            format!(
+                "raise `{key}` or lower `min_ttl_s` in [domains] (chart values policies.domains)"
+            ),
         )
     })
 }

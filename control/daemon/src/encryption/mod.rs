@@ -52,7 +52,8 @@ pub fn public_key(config: &Config) -> anyhow::Result<String> {
     Ok(key.public_key().to_string())
 }
 
-const NOT_CONFIGURED: &str = "this node's configuration has no [encryption]";
+const NOT_CONFIGURED: &str =
+    "this node's configuration has no [encryption] (chart value encryption.enabled)";
 
 /// Owns the node's encryption. Clones share it. Without `[encryption]`, it only removes what a
 /// previous agent left.

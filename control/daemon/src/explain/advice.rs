@@ -25,7 +25,8 @@ pub(super) fn advice(reason: &str) -> Option<&'static str> {
             "Check the program that sends these packets: routers need not forward them."
         }
         "no-key" => {
-            "Give the other node [encryption]; `viaduct peers` shows which nodes have a key."
+            "Give the other node [encryption] (chart value encryption.enabled); `viaduct peers` \
+             shows which nodes have a key."
         }
         "no-egress-gateway" => {
             "Check that the policy is valid, and that its `nodeSelector` matches a reachable node \

@@ -66,7 +66,8 @@ impl Feature for LoadBalancer {
 
 impl FeatureStatus for Arc<L2AnnouncerStatus> {
     fn problems(&self, health: &mut Health) {
-        let fix = "add addresses to a pool in [load_balancer], or change what the Service requests";
+        let fix = "add addresses to a pool in [load_balancer] (chart value loadBalancer.pools), \
+                   or change what the Service requests";
         let lacking = self.lacking.iter();
         let lacking = lacking.map(|(it, why)| (format!("{} {why}", it.name), fix.to_owned()));
         let all = self.services + self.lacking.len();

@@ -25,7 +25,8 @@ pub(crate) fn problem(
     } else if !config.af_xdp.allows_annotation(&name.namespace) {
         (
             "pods in this namespace may not choose their datapath",
-            "add the namespace to `annotation_namespaces` in [af_xdp]",
+            "add the namespace to `annotation_namespaces` in [af_xdp] (chart value \
+             afXdp.annotationNamespaces)",
         )
     } else if pod.host_network {
         ("the pod uses the host's network", "turn `hostNetwork` off")

@@ -43,7 +43,7 @@ pub(crate) fn check_enabled(config: &Config) -> Result<(), Refusal> {
     if config.memif.enabled {
         return Ok(());
     }
-    let fix = "set `enabled = true` in [memif]";
+    let fix = "set `enabled = true` in [memif] (chart value memif.enabled)";
     Err(Refusal::new("memif is off on this node", fix))
 }
 
@@ -57,7 +57,8 @@ pub(crate) fn check_request(
     check_enabled(config)?;
     let is_exempt = namespace.is_none() && !config.has_api_servers();
     if !is_exempt && !config.memif.allows(namespace.unwrap_or_default()) {
-        let fix = "add the pod's namespace to `namespaces` in [memif]";
+        let fix =
+            "add the pod's namespace to `namespaces` in [memif] (chart value memif.namespaces)";
         return Err(Refusal::new(
             "pods in this namespace may not use memif",
             fix,

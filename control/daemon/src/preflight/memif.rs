@@ -12,7 +12,9 @@ pub(super) fn findings(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     for pod in config.pods.iter().filter(|it| it.memif_ports.is_some()) {
         let why = match &pod.netns {
-            _ if !config.memif.enabled => "set `enabled = true` in [memif]".to_owned(),
+            _ if !config.memif.enabled => {
+                "set `enabled = true` in [memif] (chart value memif.enabled)".to_owned()
+            }
             Some(path) if !path.exists() => format!("its netns {} does not exist", path.display()),
             _ => continue,
         };
@@ -39,12 +41,13 @@ pub(super) fn findings(config: &Config) -> Vec<Finding> {
     {
         findings.push(Finding::warning(format!(
             "memif clients can cost the agent {wanted} MB, and {available} MB are available: \
-             reduce memif.memory_mb, or raise the agent's memory limit"
+             reduce memif.memory_mb (chart value memif.memoryMB), or raise the agent's memory limit"
         )));
     }
     if config.has_api_servers() && config.memif.namespaces.is_empty() {
         findings.push(Finding::warning(
-            "no Kubernetes pod may use memif: set `namespaces` in [memif]",
+            "no Kubernetes pod may use memif: set `namespaces` in [memif] (chart value \
+             memif.namespaces)",
         ));
     }
     findings

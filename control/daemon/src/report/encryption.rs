@@ -19,7 +19,8 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     });
     let nodes = || status.nodes.iter();
     let keyless = nodes().filter_map(|(name, node)| {
-        let fix = "give each node [encryption] and a key of its own";
+        let fix =
+            "give each node [encryption] (chart value encryption.enabled) and a key of its own";
         Some((format!("{name}: {}", node.no_key.as_ref()?), fix.to_owned()))
     });
     let effect = if status.summary.required {

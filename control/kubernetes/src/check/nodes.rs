@@ -134,7 +134,8 @@ fn check_flannel_nodes(nodes: &Nodes) -> Option<Finding> {
     (!flannels.is_empty()).then(|| {
         Finding::warning(format!(
             "{} nodes run flannel ({}), and would not discover this node: set `flannel = true` in \
-             [kubernetes] until all are migrated (docs/migrate.md)",
+             [kubernetes] (chart value flannelMigration.enabled) until all are migrated \
+             (docs/migrate.md)",
             flannels.len(),
             summarize_names(flannels)
         ))

@@ -57,7 +57,8 @@ pub(super) async fn probe_all(servers: &[ApiEndpoint]) -> (Vec<ProbedServer>, Ve
     }
     let silent = silent.into_iter().map(|(url, why)| {
         let text = format!(
-            "the API server {url} cannot be used: {why}; correct `servers` or `kubeconfig` of [kubernetes], or start it"
+            "the API server {url} cannot be used: {why}; correct `servers` (chart value \
+             apiServers) or `kubeconfig` of [kubernetes], or start it"
         );
         Finding::new(reachable.is_empty(), text)
     });

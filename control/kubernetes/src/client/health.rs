@@ -68,7 +68,7 @@ impl HealthKey {
             ["api", "v1", "namespaces", _, "services", _, "status"] => {
                 "the permission to patch services/status is missing, so the Service's load-balancer \
                  address cannot be written; apply deploy/rbac-load-balancer.yaml, or remove \
-                 [load_balancer]"
+                 [load_balancer] (chart value loadBalancer.enabled)"
             }
             ["api", "v1", "namespaces", _, "secrets" | "configmaps"] => {
                 "the ingress has no RoleBinding to the ClusterRole viaduct-ingress-certificates in \

@@ -63,7 +63,8 @@ impl Compilation<'_> {
         let mut effect = "its requests get 500";
         let mut fix = format!(
             "list {namespace} in the annotation {AUTH_CLIENTS_ANNOTATION} of the target's Service, \
-             or the Service or the address in `auth_services` of [ingress]"
+             or the Service or the address in `auth_services` of [ingress] (chart value \
+             ingress.authServices)"
         );
         let literal = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
         let literal = literal.or((host == "localhost").then_some(Ipv4Addr::LOCALHOST.into()));

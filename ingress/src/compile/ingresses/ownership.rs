@@ -295,7 +295,7 @@ impl Compilation<'_> {
             "this Ingress is ignored there",
             format!(
                 "list {namespace} in the annotation {SHARE} of the owner's Ingress, or under \
-                 {name:?} in `shared_hosts` of [ingress]"
+                 {name:?} in `shared_hosts` of [ingress] (chart value ingress.sharedHosts)"
             ),
         ));
         self.suggest_host_grant(name, namespace, owners);
