@@ -4,6 +4,7 @@
 //! definition.
 
 mod af_xdp;
+mod chart_values;
 mod golden;
 mod links;
 mod markdown;

@@ -21,7 +21,7 @@ use viaduct_model::{Cluster, ObjectName, Pod, PodSubset};
 pub(crate) use self::grants::granted_pods;
 pub(crate) use self::node_addresses::{NodeAddresses, host_entity};
 use crate::state::desired::DesiredState;
-use crate::state::local_pods::{self, has_pod_object, object_name};
+use crate::state::local_pods::{self, RefusedAddresses, has_pod_object, object_name};
 use crate::state::merge::MergeResult;
 use crate::util::host_addresses::HostAddresses;
 
@@ -37,6 +37,7 @@ pub(crate) struct LocalPodAddresses {
     pub(crate) addresses: BTreeSet<IpAddr>,
     /// The pods whose labels come from the configuration, a command or CNI.
     labelled: BTreeMap<ObjectName, Pod>,
+    refused: RefusedAddresses,
     node: Arc<str>,
     /// The CIDRs of all pods of the default network.
     pod_cidrs: Arc<[IpNet]>,
@@ -45,7 +46,11 @@ pub(crate) struct LocalPodAddresses {
 }
 
 impl LocalPodAddresses {
-    pub(crate) fn new(desired: &DesiredState, cluster: &Cluster) -> Self {
+    pub(crate) fn new(
+        desired: &DesiredState,
+        refused: RefusedAddresses,
+        cluster: &Cluster,
+    ) -> Self {
         let config = desired.config();
         let mut here = BTreeMap::<&PodName, Vec<IpAddr>>::new();
         // Policies apply only to the default network. Another one may use the same addresses.
@@ -63,7 +68,12 @@ impl LocalPodAddresses {
                 all.extend(addresses.map(|(address, _)| *address));
             }
         }
-        let labelled = local_pods::labelled_pods(desired, Some(cluster));
+        let mut labelled = local_pods::labelled_pods(desired, Some(cluster));
+        for addresses in
+            (labelled.values_mut().map(|it| &mut it.addresses)).chain(here.values_mut())
+        {
+            refused.remove_from(addresses);
+        }
         let taken = labelled.values().flat_map(|pod| &pod.addresses);
         let taken = here.values().flatten().chain(taken).copied().collect();
         let (mut known, mut unknown) = (BTreeMap::new(), Vec::new());
@@ -90,7 +100,9 @@ impl LocalPodAddresses {
                 unknown.extend(container.attached.addresses.iter().map(|(it, _)| *it));
             }
         }
+        refused.remove_from(&mut unknown);
         Self {
+            refused,
             known,
             unknown,
             addresses: taken,
@@ -108,6 +120,7 @@ impl LocalPodAddresses {
     /// the pods named in `former`.
     pub(crate) fn apply_to(&self, source: &Cluster, former: &BTreeSet<ObjectName>) -> Cluster {
         let mut cluster = source.clone();
+        self.refused.remove_from_pods(&mut cluster, &self.node);
         cluster.pod_cidrs = Arc::clone(&self.pod_cidrs);
         cluster.cilium.is_off = self.cilium_cluster.is_none();
         cluster.cilium.cluster_name.clone_from(&self.cilium_cluster);

@@ -144,8 +144,8 @@ fn state_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
 }
 
 /// The suggested fix when API servers are unreachable or reject requests.
-const API_SERVERS: &str = "check that an API server is running and reachable from this node (`servers` in [kubernetes]; \
-     curl -k https://ADDRESS:6443/readyz). If it rejects requests, give this node a valid token \
+const API_SERVERS: &str = "check that an API server is running and reachable from this node (`servers` in [kubernetes], \
+     chart value apiServers; curl -k https://ADDRESS:6443/readyz). If it rejects requests, give this node a valid token \
      or certificate, and apply the ClusterRole in deploy/rbac.yaml";
 
 /// Reports failures to read the cluster's objects, and rejected entries of Node objects.

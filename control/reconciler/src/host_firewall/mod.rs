@@ -109,7 +109,7 @@ fn evaluate(listings: &RuleListings, probes: &FirewallProbes) -> FirewallFinding
                 "table {} has kube-proxy rules, and no tc program tracks their NAT: Service \
                  backends and network policies see this node's address instead of the client's; \
                  set `ebpf.pods` and `underlay.hook` to \"tc\", or set `services = true` in \
-                 [kubernetes] and remove kube-proxy",
+                 [kubernetes] (chart value services.enabled) and remove kube-proxy",
                 table.name
             ));
         }
