@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::common::{
-    AgentSetup, Namespace, Pod, TestAttachMode, Topology, TopologyBuilder, address_echo_server,
-    observed_source, wait_for,
+    AgentSetup, Container, Namespace, Pod, Runtime, TestAttachMode, Topology, TopologyBuilder,
+    address_echo_server, observed_source, wait_for,
 };
 
 /// An address of each family in a namespace.
@@ -233,6 +233,41 @@ fn deny_rules_cover_the_granted_sources_of_a_pod() {
         });
     }
     await_exchange(&own(near), &own(far), [&near.v4(), &near.v6()]);
+}
+
+/// Both pods may send from the prefix, as keepalived needs. Only the operator's route attracts it.
+#[test]
+fn a_second_pod_with_the_same_grant_takes_no_traffic() {
+    let more = grant("shop/veth-v*");
+    let pods = [(1, "vpn1"), (1, "vpn2"), (1, "near"), (2, "far")];
+    for (holder, rival) in [(0, 1), (1, 0)] {
+        let mut cluster =
+            TopologyBuilder::<2>::new().start_with_cni(pods, &setup(&more, None), |_| json!({}));
+        let ([.., near, far], [agent, _]) = (&cluster.pods, &mut cluster.agents);
+        let routed = route_to_vpn(&cluster.nodes[0].namespace, &cluster.pods[holder]);
+        let claimed = add_addresses(&cluster.pods[rival].namespace, GRANTED);
+        let await_holder = || {
+            await_exchange(&own(near), &routed, [&near.v4(), &near.v6()]);
+            await_exchange(&routed, &own(far), GATEWAY);
+        };
+        for restarts in [false, true] {
+            if restarts {
+                agent.kill();
+                agent.start();
+            }
+            await_holder();
+            for (to, seen_as) in [(near, GRANTED), (far, GATEWAY)] {
+                let unanswered = (seen_as.map(String::from).to_vec(), 0);
+                wait_for("the rival's datagrams", || {
+                    exchange(&claimed, &own(to)) == unanswered
+                });
+            }
+            assert_dropped(&own(near), &claimed);
+            await_holder();
+        }
+        Runtime::new(agent).del(&Container::new(claimed.0));
+        await_holder();
+    }
 }
 
 #[test]
