@@ -1,5 +1,7 @@
 //! Tests of IPAM: single-family networks, address exhaustion and addresses moved between nodes.
 
+use std::fs;
+
 use serde_json::json;
 use viaduct_api::status::PodPrefix;
 
@@ -233,4 +235,61 @@ fn the_first_holder_keeps_its_ip_and_interface_and_may_share_its_mac() {
             }
         }
     }
+}
+
+#[test]
+fn a_pod_of_the_configuration_file_displaces_no_container() {
+    let mut bed = Testbed::new();
+    let setup = AgentSetup {
+        workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 3"),
+        ..AgentSetup::default()
+    };
+    let (node, mut agent) = one_agent_with(&mut bed, &setup);
+    let (client, rival) = (bed.pod(&node, "client", 8), bed.pod(&node, "rival", 9));
+    let inside = bed.namespace("holder");
+    let (address, holder) = (rival.v4(), Container::new(&inside));
+    let runtime = Runtime::new(&agent).with(json!({ "runtimeConfig": { "ips": [address] } }));
+    let added = runtime.add(&holder);
+    let of_holder = added["interfaces"][0]["name"].as_str().expect("a name");
+    let _servers = [
+        inside.serve("holder", &[80]),
+        rival.namespace.serve("rival", &[80]),
+    ];
+    let await_responder = |expected: &str| {
+        wait_for(&format!("{expected} to respond"), || {
+            let flow = client.namespace.flow(Udp, socket_address(&address, 80), 0);
+            flow.expect("a route").responder().as_deref() == Some(expected)
+        });
+    };
+    let entry = |interface: &str, ip: &str| {
+        format!("[[pods]]\ninterface = '{interface}'\naddresses = ['{ip}']\n")
+    };
+    let base =
+        fs::read_to_string(&agent.file).expect("a file") + &entry(&client.interface, &client.v4());
+    for (entries, why) in [
+        (
+            entry(of_holder, "10.244.1.20"),
+            format!("{of_holder} belongs to the container"),
+        ),
+        (
+            entry("one", "10.244.1.20") + &entry("two", "10.244.1.21"),
+            "max_pods".to_owned(),
+        ),
+        (
+            entry(&rival.interface, &address),
+            format!("{address} belongs to the container"),
+        ),
+    ] {
+        agent.reload(|_| format!("{base}{entries}"));
+        for restarts in [false, true] {
+            if restarts {
+                agent.kill();
+                agent.start();
+            }
+            await_responder("holder");
+            wait_for(&why, || agent.problems_text().contains(&why));
+        }
+    }
+    runtime.del(&holder);
+    await_responder("rival");
 }

@@ -32,7 +32,8 @@ impl Admission<'_> {
         let known: HashSet<_> = pods
             .flat_map(|pod| pod.addresses.iter().map(|it| (pod.network, *it)))
             .collect();
-        for pod in &change.config().pods {
+        let (from_file, _) = change.file_entry_counts();
+        for pod in change.config().pods.iter().skip(from_file) {
             for &address in &pod.addresses {
                 if known.contains(&(pod.network, address)) {
                     continue;

@@ -6,6 +6,7 @@ use viaduct_cni::protocol::{AttachmentId, CniError, PortMapping, PortMappingProt
 use viaduct_config::{ConfigEntry, Endpoint, PodEntry};
 use viaduct_netlink::{Kernel, LinkInfo};
 use viaduct_reconciler::HostPort;
+use viaduct_reconciler::sources::{RejectedEntry, Source};
 
 use super::{DesiredState, host_sockets};
 use crate::state::checkpoint::{
@@ -73,6 +74,57 @@ impl DesiredState {
         })
     }
 
+    /// Removes the file's pods that would displace a container from the combined configuration,
+    /// which must have no other pods yet. A new container never gets what such a pod has, so the
+    /// container had it first.
+    pub(super) fn refuse_rivals_of_containers(&mut self) {
+        let in_file = |it: &PodEntry| {
+            let mut pods = self.file.pods.iter();
+            pods.any(|pod| it.interface.as_ref() == Some(&pod.interface))
+        };
+        let added = self.commands.iter().filter(|it| match &it.entry {
+            ConfigEntry::Port(pod) => it.container.is_some() || !in_file(pod),
+            ConfigEntry::Route(_) => false,
+        });
+        let room = match self.containers().next() {
+            Some(_) => self.file.workers.max_ports.saturating_sub(added.count()),
+            None => return,
+        };
+        self.config.pods.clear();
+        for pod in &self.file.pods {
+            let is_full = self.config.pods.len() >= room;
+            let full = is_full.then(|| "the workers.max_pods limit is reached".to_owned());
+            match self.conflict_with_container(pod).or(full) {
+                None => self.config.pods.push(pod.clone()),
+                Some(why) => self.refused.push(RejectedEntry {
+                    node: self.file.node.name.clone(),
+                    what: format!("pod {}", pod.name),
+                    why,
+                    source: Source::File,
+                    mend: Some("change the [[pods]] entry, or delete a container".to_owned()),
+                    notice: false,
+                }),
+            }
+        }
+    }
+
+    /// Describes an address, an interface or a name that both `pod` and a container have.
+    fn conflict_with_container(&self, pod: &Endpoint) -> Option<String> {
+        let network = &self.file.networks[pod.network].name;
+        self.containers().find_map(|(entry, container)| {
+            let name = entry.name.as_deref().unwrap_or_default();
+            let is_near = entry.network.as_ref().is_none_or(|it| it == network);
+            let mut addresses = container.attached.addresses.iter().map(|(it, _)| it);
+            let taken = match addresses.find(|it| is_near && pod.addresses.contains(it)) {
+                Some(address) => address.to_string(),
+                None if pod.interface == container.attached.host_interface => pod.interface.clone(),
+                None if pod.name == name => "its name".to_owned(),
+                None => return None,
+            };
+            Some(format!("{taken} belongs to the container {name}"))
+        })
+    }
+
     /// Checks whether the configuration or a container's record refers to the host interface
     /// `name`.
     pub(crate) fn has_interface(&self, name: &str) -> bool {
@@ -112,7 +164,7 @@ impl DesiredState {
                 .as_ref()
                 .is_some_and(|it| ids.contains(&it.id))
         };
-        for pod in self.config.pods.iter().skip(self.file.pods.len()) {
+        for pod in self.config.pods.iter().skip(self.file_pods) {
             let mut commands = self.commands.iter().filter(|command| gone(command));
             if commands.any(|command| command.entry.key() == Some(&pod.name)) {
                 let network = &self.config.networks[pod.network].name;

@@ -3,7 +3,7 @@
 //!
 //! An added entry is validated like an entry of the file, against all other entries. If a later
 //! version of the file conflicts with it, the entry stays stored but unused, and is reported with
-//! the reason.
+//! the reason. Only a container keeps its place: the file's entry is then the unused one.
 
 mod containers;
 mod duplicates;
@@ -40,8 +40,9 @@ pub(crate) struct DesiredState {
     /// until the API servers or gossip can supply the current routes.
     inherited: Vec<RouteOptions>,
     config: Config,
-    /// The pods and routes that were added at runtime but are not used, because they fail
-    /// validation.
+    /// The number of pods in `config` that come from the file.
+    file_pods: usize,
+    /// The pods and routes that are not used, because they conflict with others.
     refused: Vec<RejectedEntry>,
     checkpoint: Checkpoint,
     /// The network namespace and system boot in which the stored ifindexes are valid.
@@ -85,6 +86,7 @@ impl DesiredState {
             notices,
             inherited: Vec::new(),
             config: file.clone(),
+            file_pods: 0,
             file: file.clone(),
             refused: Vec::new(),
             checkpoint,
@@ -109,11 +111,10 @@ impl DesiredState {
     /// Returns how many pods and how many routes come from the configuration file. The combined
     /// configuration lists these entries first, followed by the entries that were added at runtime.
     pub(crate) fn file_entry_counts(&self) -> (usize, usize) {
-        (self.file.pods.len(), self.file.routes.len())
+        (self.file_pods, self.file.routes.len())
     }
 
-    /// Returns the pods and routes that were added at runtime but are not used, because they fail
-    /// validation.
+    /// Returns the pods and routes that are not used, because they conflict with others.
     pub(crate) fn refused(&self) -> &[RejectedEntry] {
         &self.refused
     }
@@ -279,6 +280,8 @@ impl DesiredState {
     fn rebuild_config(&mut self) {
         self.config = self.file.clone();
         self.refused.clear();
+        self.refuse_rivals_of_containers();
+        self.file_pods = self.config.pods.len();
         let mut commands = std::mem::take(&mut self.commands);
         for command in &mut commands {
             self.add(command);

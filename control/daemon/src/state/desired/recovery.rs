@@ -60,8 +60,13 @@ impl DesiredState {
         let network = network.map(|index| self.config.networks[index].name.as_str());
         let device = Some(StoredInterface::from_link(link, &self.netns));
         let mut command = CheckpointEntry::for_container(endpoint, network, container, device);
+        let refused = self.refused.len();
         self.add(&mut command);
         self.commands.push(command);
+        if self.refused.len() > refused {
+            // A pod of the file may have to yield.
+            self.rebuild_config();
+        }
     }
 
     /// Reports that a container's interface has no stored record, and that examining the interface
