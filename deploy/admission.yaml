@@ -29,6 +29,7 @@ spec:
     - name: annotations
       expression: >-
         ['viaduct/vtep',
+        'viaduct/refusals',
         'flannel.alpha.coreos.com/backend-data',
         'flannel.alpha.coreos.com/backend-type',
         'flannel.alpha.coreos.com/backend-v6-data',
@@ -53,7 +54,7 @@ spec:
         key in variables.annotations ||
         (has(p[1].metadata.annotations) && key in p[1].metadata.annotations &&
         p[0].metadata.annotations[key] == p[1].metadata.annotations[key])))
-      message: an agent may only change the VTEP annotations of its Node
+      message: an agent may only change Viaduct's annotations of its Node
       reason: Forbidden
     - expression: >-
         variables.pairs.all(p, p[0].status.all(key,

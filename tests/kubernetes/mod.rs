@@ -7,3 +7,4 @@ mod large_cluster;
 mod manifest_files;
 mod nodes;
 mod object_limits;
+mod refusals;

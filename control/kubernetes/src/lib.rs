@@ -47,5 +47,5 @@ pub use status::desired::{
 };
 pub use watch::{
     ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope,
-    WebScope, read_cluster_cache, refused_objects_path, watch, watch_api_servers,
+    WebScope, read_cluster_cache, watch, watch_api_servers,
 };

@@ -1,14 +1,11 @@
-//! A state file that lists refused claims, so that a restart does not decide them again.
-//!
-//! Version 1 is the line `version 1`, followed by one claim per line.
+//! A state file that lists refused claims, so that a restart or a reboot does not decide them again.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
+use viaduct_model::claim_list;
 use viaduct_mounts::state_files;
-
-const HEADER: &str = "version 1";
 
 /// A set of refused claims. The default has no file.
 #[derive(Debug, Default)]
@@ -21,26 +18,23 @@ impl RefusalFile {
     /// Reads the file. A missing or unusable file lists nothing.
     pub fn open(path: PathBuf) -> Self {
         let text = fs::read_to_string(&path).unwrap_or_default();
-        let mut lines = text.lines();
-        let is_known = lines.next() == Some(HEADER);
         Self {
             path: Some(path),
-            claims: lines.filter(|_| is_known).map(str::to_owned).collect(),
+            claims: claim_list::decode(&text),
         }
     }
 
-    /// Returns whether `claim` is listed.
-    pub fn contains(&self, claim: &str) -> bool {
-        self.claims.contains(claim)
+    /// Returns the listed claims.
+    pub const fn claims(&self) -> &BTreeSet<String> {
+        &self.claims
     }
 
     /// Replaces the claims, and writes the file if they have changed.
     pub fn replace(&mut self, claims: BTreeSet<String>) {
         if let Some(path) = self.path.as_ref().filter(|_| claims != self.claims) {
-            let lines = claims.iter().map(String::as_str);
-            let lines: Vec<_> = [HEADER].into_iter().chain(lines).chain([""]).collect();
             // A failed write is reported in the status, and repeated.
-            let _ = state_files::store(path, lines.join("\n").as_bytes(), 0o600);
+            let _ = path.parent().map(fs::create_dir_all);
+            let _ = state_files::store(path, claim_list::encode(&claims).as_bytes(), 0o600);
         }
         self.claims = claims;
     }
@@ -57,10 +51,14 @@ mod tests {
         let [old, new] = ["old", "new"].map(|it| directory.path().join(it));
         fs::write(&old, fixture).expect("written");
         let file = RefusalFile::open(old.clone());
-        assert!(file.contains("Service shop/big") && file.contains("shop/web 192.0.2.100"));
+        assert!(
+            file.claims
+                .iter()
+                .eq(["Service shop/big", "shop/web 192.0.2.100"])
+        );
         RefusalFile::open(new.clone()).replace(file.claims);
         assert_eq!(fs::read_to_string(new).expect("saved"), fixture);
-        fs::write(&old, fixture.replace(HEADER, "version 2")).expect("written");
+        fs::write(&old, fixture.replace("version 1", "version 2")).expect("written");
         assert!(RefusalFile::open(old).claims.is_empty());
     }
 }

@@ -15,6 +15,7 @@ mod admission;
 pub mod cilium;
 mod cilium_selectors;
 mod cilium_snat;
+pub mod claim_list;
 mod cluster;
 mod cluster_network_policy;
 pub mod egress;
@@ -39,6 +40,7 @@ mod selector;
 mod service;
 mod unsupported_policies;
 mod vtep;
+mod witnesses;
 pub mod workload;
 
 pub use admission::Admission;
@@ -86,3 +88,4 @@ pub use service::{
 pub use unsupported_policies::{UNSUPPORTED_KINDS, UnsupportedKind, UnsupportedPolicies};
 pub use viaduct_ir::Protocol;
 pub use vtep::{FLANNEL_ANNOTATION_PREFIX, VTEP_ANNOTATION, Vtep};
+pub use witnesses::{REFUSALS_ANNOTATION, address_refusal};

@@ -1,5 +1,6 @@
 //! A Node: its pod CIDRs, addresses and conditions.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -49,11 +50,19 @@ pub struct Node {
     /// The node's labels.
     #[serde(default)]
     pub labels: Labels,
+    /// The claims in the node's [`REFUSALS_ANNOTATION`](crate::REFUSALS_ANNOTATION).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub refusals: BTreeSet<String>,
     /// The node's invalid fields and annotations.
     pub mistakes: Vec<InvalidField>,
 }
 
 impl Node {
+    /// Returns whether the node runs Viaduct, and reports its pod network as ready.
+    pub fn has_ready_agent(&self) -> bool {
+        self.vtep.as_ref().is_some_and(|it| it.port.is_some()) && self.network == Some(true)
+    }
+
     /// Returns all addresses of the node.
     pub fn ips(&self) -> NodeIps<'_> {
         let announced = self.vtep.as_ref().map_or(&[][..], |it| &it.addresses);

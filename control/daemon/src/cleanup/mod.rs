@@ -132,7 +132,6 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;
         let cache = manifest_cache(runtime, node);
-        learned.push(viaduct_kubernetes::refused_objects_path(&cache));
         learned.push(runtime.history_path(node));
         for file in learned.iter().filter(|it| it.exists()) {
             std::fs::remove_file(file)

@@ -129,11 +129,18 @@ async fn publish_status(
         };
         let vtep = handler.vtep();
         let balanced = handler.features.balancing.borrow().balanced.clone();
+        let state = handler.orchestrator.state();
+        let node = &state.desired.config().node.name;
+        let synced = state.cluster.as_ref().filter(|it| it.synced);
+        let refusals = synced.map(|it| it.cluster.refusals_to_publish(node, &state.assigned.lost));
+        // The snapshot must not outlive the pause.
+        drop(state);
         own.send_if_modified(|current| {
             let new = DesiredStatus {
                 vtep: vtep.or_else(|| current.vtep.clone()),
                 flannel,
                 network: network.or_else(|| current.network.clone()),
+                refusals,
                 problems: troubles,
                 services: balanced,
                 // The ingress proxy, a separate process, sets the remaining fields.

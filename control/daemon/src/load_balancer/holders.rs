@@ -6,23 +6,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use viaduct_config::{Config, RuntimeConfig};
+use viaduct_config::Config;
 use viaduct_ir::{Protocol, changes};
 use viaduct_kubernetes::RefusalFile;
-use viaduct_model::{ObjectName, Objects, Problem, Service};
+use viaduct_model::{ObjectName, Objects, Problem, Service, address_refusal};
 
 use super::{allocation_request, service_ref};
+use crate::util::files::state_path;
 
 /// Claims that have lost, by Service and address.
-pub(super) type LostClaims = BTreeSet<(ObjectName, IpAddr)>;
-
-/// Returns the path of the file that lists the refused claims.
-pub(crate) fn refused_addresses_path(runtime: &RuntimeConfig, node: &str) -> PathBuf {
-    runtime.directory.join(format!("{node}.refused-addresses"))
-}
+pub(crate) type LostClaims = BTreeSet<(ObjectName, IpAddr)>;
 
 /// Returns the `externalIPs` at which this node would serve a Service.
 pub(super) fn served_external_ips<'a>(config: &Config, service: &'a Service) -> &'a [IpAddr] {
@@ -54,7 +49,7 @@ pub(super) struct Holders {
 impl Holders {
     /// Loads the previous agent's decisions, unless they are loaded.
     pub(super) fn load(&mut self, config: &Config) {
-        let path = || refused_addresses_path(&config.runtime, &config.node.name);
+        let path = || state_path(config, "refused-addresses");
         self.refused
             .get_or_insert_with(|| RefusalFile::open(path()));
     }
@@ -62,7 +57,8 @@ impl Holders {
     /// Returns whether a Service that claims `address` already held it.
     pub(super) fn held(&self, name: &ObjectName, address: IpAddr) -> bool {
         let Some(previous) = &self.previous else {
-            return !(self.refused.iter()).any(|it| it.contains(&format!("{name} {address}")));
+            let refusal = address_refusal(name, address);
+            return !(self.refused.iter()).any(|it| it.claims().contains(&refusal));
         };
         let has =
             |it: &Arc<Service>| it.balanced.contains(&address) || it.external.contains(&address);
@@ -82,19 +78,28 @@ impl Holders {
             || (old.ports != service.ports && !ports(service).is_subset(&ports(old)))
     }
 
-    /// Removes each contested address from the Services that lose it.
+    /// Removes each contested address from the Services that lose it. The `witnessed` refusals take
+    /// precedence over this node's own history, which may have gaps.
     pub(super) fn resolve(
         &self,
         config: &Config,
         services: &mut Objects<ObjectName, Service>,
+        witnessed: &BTreeSet<String>,
     ) -> (LostClaims, Vec<Problem>) {
         let (mut lost, mut problems) = (LostClaims::new(), Vec::new());
         for (address, mut claims) in contested(config, services) {
             // A port on a pool's IP cannot be reserved against the Service that has the IP.
             claims.sort_by_cached_key(|it| {
+                let has_lost = witnessed.contains(&address_refusal(it.name, address));
                 let is_new = !self.held(it.name, address);
                 let is_edited = !is_new && self.is_edited(it.name, it.service);
-                (is_new, !it.is_allocated, is_edited, it.service.created)
+                (
+                    has_lost,
+                    is_new,
+                    !it.is_allocated,
+                    is_edited,
+                    it.service.created,
+                )
             });
             let mut winners = Winners::default();
             for claim in claims {
@@ -130,7 +135,7 @@ impl Holders {
             }
         }
         if let Some(file) = &mut self.refused {
-            let lines = refused.iter().map(|(name, ip)| format!("{name} {ip}"));
+            let lines = refused.iter().map(|(name, ip)| address_refusal(name, *ip));
             file.replace(lines.collect());
         }
         self.previous = Some(granted.clone());

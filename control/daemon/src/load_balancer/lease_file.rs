@@ -10,13 +10,11 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 use viaduct_balancer::{Lease, LeaseTable, Ledger};
-use viaduct_config::{Config, RuntimeConfig};
+use viaduct_config::Config;
 
-use crate::util::files::replace;
+use crate::util::files::{replace, state_path};
 
 const VERSION: u32 = 1;
-/// The default state directory, which survives a reboot.
-const STATE: &str = "/var/lib/viaduct";
 /// How long the node's status keeps reporting that the lease file could not be read.
 const REPORT_LOSS: Duration = Duration::from_secs(600);
 
@@ -41,22 +39,11 @@ pub(super) struct LeaseFile {
     lost: Option<(String, Instant)>,
 }
 
-/// Returns the directory of the lease file. This is the gossip state directory if gossip is
-/// configured. Otherwise it is the runtime directory if a custom one is configured, or else the
-/// default state directory.
-fn directory(config: &Config) -> &Path {
-    match &config.gossip {
-        Some(gossip) => &gossip.state,
-        None if config.runtime.directory == RuntimeConfig::default().directory => Path::new(STATE),
-        None => &config.runtime.directory,
-    }
-}
-
 impl LeaseFile {
     /// Loads this node's lease file. If the file is missing or unreadable, the node starts with no
     /// leases.
     pub(super) fn open(config: &Config) -> Self {
-        Self::at(directory(config).join(format!("{}.leases", config.node.name)))
+        Self::at(state_path(config, "leases"))
     }
 
     fn at(path: PathBuf) -> Self {

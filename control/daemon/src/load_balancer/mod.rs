@@ -25,7 +25,6 @@ use viaduct_model::{
 pub use self::assigner::{AddressAssigner, AssignedServices};
 pub(crate) use self::backends::{BackendTracker, NodeBackends, local_services, service_of};
 pub(crate) use self::election::{Election, EntryNodes, LiveNodes, Unannounced, live_nodes};
-pub(crate) use self::holders::refused_addresses_path;
 pub use self::ignored::IGNORED_VALUE;
 
 /// How long a node waits after startup or a loss of its underlay before it announces any IP. The

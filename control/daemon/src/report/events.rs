@@ -83,10 +83,10 @@ fn reports_for(cluster: &Cluster, me: &str, node: &str) -> bool {
 
 /// Returns the first node in name order whose agent is ready, skipping the node `except`.
 fn first_ready<'a>(cluster: &'a Cluster, except: Option<&str>) -> Option<&'a str> {
-    let ready = cluster.nodes.iter().filter(|(_, node)| {
-        let viaducts = node.vtep.as_ref().is_some_and(|vtep| vtep.port.is_some());
-        viaducts && node.network == Some(true)
-    });
+    let ready = cluster
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.has_ready_agent());
     ready
         .map(|(name, _)| name.as_str())
         .find(|name| Some(*name) != except)

@@ -1,10 +1,24 @@
-//! Helpers for state files: atomic replacement, moving damaged files aside, and ownership checks.
+//! Helpers for state files: paths, atomic replacement, moving damaged files aside, and ownership.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use viaduct_config::{Config, KubernetesConfig, RuntimeConfig};
 pub(crate) use viaduct_mounts::state_files::replace;
+
+/// Returns the path of the file `NODE.EXTENSION`, which must survive a reboot. Without a configured
+/// state directory, an agent with its own runtime directory writes nothing outside that.
+pub(crate) fn state_path(config: &Config, extension: &str) -> PathBuf {
+    let runtime = &config.runtime.directory;
+    let directory: &Path = match (&config.kubernetes, &config.gossip) {
+        (Some(KubernetesConfig::Servers { state, .. }), _) => state,
+        (_, Some(gossip)) => &gossip.state,
+        _ if *runtime == RuntimeConfig::default().directory => Path::new("/var/lib/viaduct"),
+        _ => runtime,
+    };
+    directory.join(format!("{}.{extension}", config.node.name))
+}
 
 /// Returns `path` with `.suffix` appended.
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

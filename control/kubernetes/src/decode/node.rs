@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
-use viaduct_model::{Cluster, InvalidField, Node, Objects, Vtep};
+use viaduct_model::{Cluster, InvalidField, Node, Objects, REFUSALS_ANNOTATION, Vtep, claim_list};
 
 use super::{StoredKind, cluster_scoped_name, metadata};
 
@@ -143,6 +143,11 @@ impl StoredKind for NodeObject {
             labels,
             flannel: Vtep::has_flannel_annotations(&annotations),
             vtep: Vtep::from_annotations(&annotations, &mut mistakes),
+            refusals: claim_list::decode(
+                annotations
+                    .get(REFUSALS_ANNOTATION)
+                    .map_or("", String::as_str),
+            ),
             mistakes,
         }
     }

@@ -43,6 +43,8 @@ pub struct ManifestDirectory {
     pub service_prefixes: Vec<IpNet>,
     /// The directory that caches the last valid version of each object across restarts.
     pub cache: Option<PathBuf>,
+    /// The file that lists the objects over a size limit. It must survive a reboot.
+    pub refusals: Option<PathBuf>,
 }
 
 impl From<PathBuf> for ManifestDirectory {

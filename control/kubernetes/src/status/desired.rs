@@ -1,6 +1,6 @@
 //! The statuses and Events that this process should write to the Kubernetes API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -18,6 +18,8 @@ pub struct DesiredStatus {
     pub flannel: bool,
     /// Whether the pod network is ready, or the reason why not. `None` if that is not known yet.
     pub network: Option<Result<(), String>>,
+    /// The refused claims to list on the Node. `None` leaves the annotation unchanged.
+    pub refusals: Option<BTreeSet<String>>,
     /// The current problems. Each one becomes an Event if it persists.
     pub problems: Vec<EventProblem>,
     /// The pending updates of Services' load-balancer statuses.

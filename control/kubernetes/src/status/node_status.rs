@@ -1,4 +1,4 @@
-//! Writes this Node's VTEP annotations and its `NetworkUnavailable` condition.
+//! Writes this Node's annotations and its `NetworkUnavailable` condition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use viaduct_model::{Node, VTEP_ANNOTATION};
+use viaduct_model::{Node, REFUSALS_ANNOTATION, VTEP_ANNOTATION, claim_list};
 
 use super::desired::DesiredStatus;
 use crate::decode::{NETWORK_UNAVAILABLE, NodeObject};
@@ -67,6 +67,12 @@ impl DesiredStatus {
             });
             missing.push(NodePatch::Status(
                 json!({ "status": { "conditions": [condition] } }),
+            ));
+        }
+        if let Some(refusals) = self.refusals.as_ref().filter(|it| **it != object.refusals) {
+            let annotations = json!({ REFUSALS_ANNOTATION: claim_list::annotation(refusals) });
+            missing.push(NodePatch::Object(
+                json!({ "metadata": { "annotations": annotations } }),
             ));
         }
         missing

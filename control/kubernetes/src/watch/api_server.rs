@@ -1,6 +1,7 @@
 //! Runs the reflectors and status writers against the API servers, and publishes the resulting
 //! state. The last state stays in effect while no server responds.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -334,6 +335,7 @@ async fn publish(
     let enforces = scope.policies == PolicyUse::Enforce;
     let mut cache = file.map(CacheFile::new);
     let mut admission = Admission::resume(Cluster::clone(&state.borrow().cluster));
+    let mut followed = BTreeSet::new();
     let mut publish_at = Instant::now();
     let mut config_maps_due = None;
     loop {
@@ -355,6 +357,13 @@ async fn publish(
         let mut cluster = store.snapshot(&last.cluster);
         cluster.cilium.is_watched = scope.cilium_policies;
         cluster.egress.is_watched = scope.egress_gateways;
+        if store.pending_lists.borrow().is_empty() {
+            let witnessed = cluster.witnessed_refusals();
+            if witnessed != followed {
+                admission.follow(&cluster, &witnessed);
+                followed = witnessed;
+            }
+        }
         admission.apply(&mut cluster);
         new.problems = health.problems();
         new.object_problems = store.unreadable();

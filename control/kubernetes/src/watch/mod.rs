@@ -25,7 +25,6 @@ use viaduct_model::{Admission, intern};
 pub use self::api_server::{ApiAccess, watch_api_servers};
 pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
 use self::manifest_admission::ManifestAdmission;
-pub use self::manifest_admission::refused_objects_path;
 pub(crate) use self::reflector::Watchable;
 pub use self::scope::{PolicyUse, WatchScope, WebScope};
 use crate::client::counters::ApiCounters;
@@ -133,7 +132,7 @@ pub fn watch(
                 egress_gateways,
                 host_policies,
             };
-            let mut admission = ManifestAdmission::new(directory.cache.as_deref());
+            let mut admission = ManifestAdmission::new(directory.refusals.clone());
             let mut manifests = Manifests::open(directory, purpose);
             sender.send_replace(manifest_state(&mut manifests, &mut admission, &scope));
             thread.spawn(move || poll_manifests(manifests, admission, &scope, &sender))

@@ -2,9 +2,9 @@
 //! (docs/limits.md).
 //!
 //! A full namespace refuses the object that is new or has grown. Nodes that see the same changes
-//! therefore refuse the same objects, and a node without that history refuses the newest. Nodes
-//! need not agree, because a refusal only denies traffic. A refused object is replaced by one that
-//! allows and serves nothing, so the compilers and the tools need no special case.
+//! therefore refuse the same objects, and a node without that history follows a record of the
+//! refusals. A refused object is replaced by one that allows and serves nothing, so the compilers
+//! and the tools need no special case.
 //!
 //! A *pod set* holds the pod IPs that selectors match. A rule with up to four selector peers uses
 //! one set per peer. A rule with more uses one set in total. An egress rule with N named ports
@@ -226,6 +226,32 @@ impl Admission {
         this
     }
 
+    /// Gives all other objects of `cluster` precedence over the `refused` ones, which are entries
+    /// of [`Cluster::refused_objects`].
+    pub fn follow(&mut self, cluster: &Cluster, refused: &BTreeSet<String>) {
+        fn remove<V>(all: &mut Objects<ObjectName, V>, kind: &str, refused: &BTreeSet<String>) {
+            for name in all.clone().keys() {
+                if refused.contains(&ObjectRef::new("", kind, name.clone()).to_string()) {
+                    all.remove(name);
+                }
+            }
+        }
+        if refused.is_empty() {
+            return;
+        }
+        let mut others = cluster.clone();
+        remove(&mut others.services, "Service", refused);
+        remove(&mut others.policies, "NetworkPolicy", refused);
+        let cilium = &mut others.cilium;
+        remove(&mut cilium.namespaced, "CiliumNetworkPolicy", refused);
+        remove(
+            &mut cilium.clusterwide,
+            "CiliumClusterwideNetworkPolicy",
+            refused,
+        );
+        self.apply(&mut others);
+    }
+
     /// Applies the size limits to `cluster`. A NetworkPolicy that exceeds a limit loses its rules,
     /// and a Service that exceeds a limit loses its ports. Within a namespace, the objects that
     /// were admitted and have not grown come first.
@@ -285,6 +311,12 @@ const FIX: &str = "make it smaller, or remove other objects from its namespace; 
     lists the limits";
 
 impl Cluster {
+    /// Returns the kind and name of each object that [`Admission`] has rejected.
+    pub fn refused_objects(&self) -> impl Iterator<Item = String> {
+        let problems = self.refused_policies().chain(self.refused_services());
+        problems.map(|it| it.object.to_string())
+    }
+
     /// Returns a problem for each network policy that [`Admission`] has rejected for exceeding a
     /// size limit.
     pub fn refused_policies(&self) -> impl Iterator<Item = Problem> {

@@ -146,6 +146,56 @@ fn a_full_namespace_refuses_its_newest_policies() {
     assert_eq!(refused(&admitted(&cluster)), ["NetworkPolicy a/new"]);
 }
 
+#[test]
+fn a_node_without_history_follows_most_witnesses() {
+    let mut cluster = Cluster::default();
+    for (object, created) in [("grown", 1), ("b", 2), ("c", 3), ("d", 4), ("new", 5)] {
+        cluster
+            .policies
+            .insert(name("a", object), policy(created, 1_000));
+    }
+    let vtep = r#"{"addresses":["192.0.2.1"],"vni":1,"port":8472,"mac":"02:00:00:00:00:01"}"#;
+    let annotations = [(crate::VTEP_ANNOTATION.to_owned(), vtep.to_owned())].into();
+    let vtep = crate::Vtep::from_annotations(&annotations, &mut Vec::new());
+    // One letter per node, oldest first. `y` lists the refusal, and `d` is down and lists it.
+    for (nodes, expected) in [
+        ("", "new"),
+        ("y", "grown"),
+        ("yn", "new"),
+        ("nyy", "grown"),
+        ("ynnyy", "new"),
+        ("ddn", "new"),
+        ("dyynn", "grown"),
+    ] {
+        cluster.nodes.clear();
+        for (created, state) in (0..).zip(nodes.chars()) {
+            let refusal = (state != 'n').then(|| "NetworkPolicy a/grown".to_owned());
+            let node = crate::Node {
+                created,
+                vtep: vtep.clone(),
+                network: Some(true),
+                ready: Some(state != 'd'),
+                refusals: refusal.into_iter().collect(),
+                ..crate::Node::default()
+            };
+            cluster.nodes.insert((9 - created).to_string(), node.into());
+        }
+        // The node has decided by age before it learns of the witnesses.
+        let mut admission = Admission::resume(cluster.clone());
+        admission.follow(&cluster, &cluster.witnessed_refusals());
+        let mut result = cluster.clone();
+        admission.apply(&mut result);
+        assert_eq!(
+            refused(&result),
+            [format!("NetworkPolicy a/{expected}")],
+            "{nodes}"
+        );
+        let publishes = |it: &&String| !result.refusals_to_publish(it, &BTreeSet::new()).is_empty();
+        let ready = nodes.chars().filter(|it| *it != 'd').count();
+        assert_eq!(result.nodes.keys().filter(publishes).count(), ready.min(3));
+    }
+}
+
 /// Fills a namespace exactly to each limit with copies of one Service, and adds a newer copy.
 #[test]
 fn a_full_namespace_refuses_its_newest_service_until_there_is_room() {

@@ -78,10 +78,12 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
 fn origin(config: &Config, source: &KubernetesConfig) -> ObjectSource {
     match source {
         KubernetesConfig::Manifests(path) => {
+            let file = format!("{}.refused-objects", config.node.name);
             ObjectSource::Manifests(viaduct_kubernetes::ManifestDirectory {
                 path: path.clone(),
                 service_prefixes: config.service_prefixes.clone(),
                 cache: None,
+                refusals: Some(owners_directory(config).join(file)),
             })
         }
         KubernetesConfig::Servers {

@@ -56,6 +56,7 @@ fn start(scratch: &Scratch) -> ClusterState {
         path: scratch.path("manifests"),
         service_prefixes: prefixes(["10.96.0.0/16", "fd00:96::/108"]),
         cache: Some(scratch.path("cache")),
+        refusals: None,
     };
     let consumer = ManifestConsumer {
         node: NODE.to_owned(),

@@ -90,6 +90,7 @@ impl Site {
                 .map(|it| it.parse().expect("a CIDR"))
                 .collect(),
             cache: Some(self.cache()),
+            refusals: None,
         };
         let purpose = ManifestConsumer {
             node: "a".to_owned(),

@@ -1,0 +1,65 @@
+//! Shares refused claims with the nodes that did not see the order of the claims.
+//!
+//! The API server keeps no trustworthy history: an old object can be edited to claim anything, and
+//! its author can write `managedFields`. The oldest ready nodes are therefore *witnesses*, which
+//! list their refusals in a Node annotation. All nodes follow the majority, so that one stale or
+//! misconfigured witness decides nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::object::ObjectName;
+
+/// The Node annotation with a witness's refusals, as a [`claim_list`](crate::claim_list).
+pub const REFUSALS_ANNOTATION: &str = "viaduct/refusals";
+
+const WITNESSES: usize = 3;
+/// A refusal has at most 350 bytes, and all annotations of a Node at most 256 KiB.
+const MAX_REFUSALS: usize = 500;
+
+/// Returns the entry for a Service that has lost `address`, in a list of refusals.
+pub fn address_refusal(service: &ObjectName, address: IpAddr) -> String {
+    format!("{service} {address}")
+}
+
+impl Cluster {
+    fn witnesses(&self) -> Vec<(&String, &Node)> {
+        let mut all: Vec<_> = (self.nodes.iter())
+            .filter(|(_, it)| it.has_ready_agent() && it.ready != Some(false))
+            .map(|(name, it)| (name, &**it))
+            .collect();
+        if all.len() > WITNESSES {
+            all.select_nth_unstable_by_key(WITNESSES, |(name, it)| (it.created, *name));
+        }
+        all.truncate(WITNESSES);
+        all
+    }
+
+    /// Returns the refusals that `node` must publish, given the `addresses` that it has refused.
+    pub fn refusals_to_publish(
+        &self,
+        node: &str,
+        addresses: &BTreeSet<(ObjectName, IpAddr)>,
+    ) -> BTreeSet<String> {
+        if !self.witnesses().iter().any(|(name, _)| *name == node) {
+            return BTreeSet::new();
+        }
+        // Addresses come first, because only they are contested across namespaces.
+        let addresses = (addresses.iter()).map(|(name, ip)| address_refusal(name, *ip));
+        let all = addresses.chain(self.refused_objects());
+        all.take(MAX_REFUSALS).collect()
+    }
+
+    /// Returns the refusals that most witnesses list.
+    pub fn witnessed_refusals(&self) -> BTreeSet<String> {
+        let witnesses = self.witnesses();
+        let mut votes = BTreeMap::<_, usize>::new();
+        for refusal in witnesses.iter().flat_map(|(_, it)| &it.refusals) {
+            *votes.entry(refusal).or_default() += 1;
+        }
+        votes.retain(|_, count| 2 * *count > witnesses.len());
+        votes.into_keys().cloned().collect()
+    }
+}

@@ -1,0 +1,149 @@
+//! Checks that nodes which did not see a second claim still refuse it.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::common::{
+    AgentSetup, CLUSTER, Node, TestAgent, Testbed, local_api_config, pod_prefixes, wait_for,
+};
+
+const KEYS: &str = "policies = true\nservices = true\nexternal_ips = true\n";
+const CONTESTED: &str = "198.51.100.1";
+
+fn metadata(name: &str, year: u16) -> Value {
+    let created = format!("{year}-01-01T00:00:00Z");
+    json!({ "name": name, "namespace": "shop", "creationTimestamp": created })
+}
+
+/// Returns objects that all fit, or else the same after the oldest of each kind `is_edited`.
+fn objects(is_edited: bool) -> Value {
+    let policy = |name: &str, year: u16, rules: usize| {
+        json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": metadata(name, year),
+            "spec": { "podSelector": {}, "ingress": vec![json!({}); rules] },
+        })
+    };
+    let service = |name: &str, year: u16, ip: &str| {
+        let cluster_ip = format!("10.96.0.{}", year % 100);
+        json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": metadata(name, year),
+            "spec": { "clusterIP": cluster_ip, "ports": [{ "port": 80 }], "externalIPs": [ip] },
+        })
+    };
+    let (rules, ip) = if is_edited {
+        (500, CONTESTED)
+    } else {
+        (1, "198.51.100.2")
+    };
+    let mut policies = vec![policy("old", 2001, rules)];
+    policies.extend(["a", "b", "c", "d"].map(|it| policy(it, 2002, 900)));
+    json!({
+        "networkpolicies": policies,
+        "services": [service("old", 2001, ip), service("holder", 2002, CONTESTED)],
+    })
+}
+
+/// Waits until the holder has its address, and exactly the `refused` objects have a problem.
+fn await_refused(agent: &TestAgent, refused: &[&str]) {
+    wait_for(&format!("{} to refuse {refused:?}", agent.name), || {
+        let problems = agent.status().problems.into_iter();
+        let mut objects: Vec<_> = problems.filter_map(|it| it.object).collect();
+        objects.retain(|it| it.contains(" shop/"));
+        objects.sort();
+        let mut frontends = agent.services().frontends.into_iter();
+        let frontend = frontends.find(|it| it.address == format!("{CONTESTED}:80"));
+        objects == refused && frontend.is_some_and(|it| it.service == "shop/holder")
+    });
+}
+
+const EDITED: [&str; 2] = ["NetworkPolicy shop/old", "Service shop/old"];
+
+fn start(bed: &Testbed, node: &Node, more: &str) -> TestAgent {
+    let setup = AgentSetup {
+        more,
+        ..AgentSetup::default()
+    };
+    bed.agent_with(node, &[], &[], &setup)
+}
+
+#[test]
+fn a_node_that_joins_refuses_what_the_others_refuse() {
+    let mut bed = Testbed::new();
+    let [first, late] = [1, 2].map(|n| bed.node(n, 1));
+    let node_object = |n: u8| {
+        let spec = json!({ "podCIDRs": pod_prefixes(n) });
+        json!({ "nodes": [{ "metadata": { "name": bed.node_name(n) }, "spec": spec }] })
+    };
+    let mut api = first.namespace.api_server_at("192.0.2.1", &node_object(1));
+    api.apply(&objects(false));
+    let more = local_api_config(bed.directory.path()) + KEYS;
+    let kubeconfig = bed.directory.path().join("kubeconfig");
+    let text = fs::read_to_string(&kubeconfig).expect("a kubeconfig");
+    fs::write(&kubeconfig, text.replace("127.0.0.1", "192.0.2.1")).expect("written");
+    let witness = start(&bed, &first, &more);
+    await_refused(&witness, &[]);
+    api.apply(&objects(true));
+    await_refused(&witness, &EDITED);
+
+    let listed = |n: u8| {
+        let url = format!("http://192.0.2.1:6443/api/v1/nodes/{}", bed.node_name(n));
+        let (_, text) = first.namespace.curl(&[&url]).expect("a response");
+        let node: Value = serde_json::from_str(&text).expect("a Node");
+        node["metadata"]["annotations"]["viaduct/refusals"].clone()
+    };
+    let both = format!("version 1\nNetworkPolicy shop/old\nshop/old {CONTESTED}\n");
+    wait_for("the first node's list", || listed(1) == both);
+    api.apply(&node_object(2));
+    let joined = start(&bed, &late, &more);
+    wait_for("the second node's list", || !listed(2).is_null());
+    assert_eq!(listed(2), both);
+    await_refused(&joined, &EDITED);
+
+    api.apply(&objects(false));
+    for (agent, n) in [(&witness, 1), (&joined, 2)] {
+        await_refused(agent, &[]);
+        wait_for("the list to go", || listed(n).is_null());
+    }
+}
+
+#[test]
+fn refusals_of_manifests_survive_a_reboot() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let write = |is_edited| {
+        let objects = objects(is_edited);
+        let kinds = objects.as_object().expect("kinds").values();
+        let all = kinds.flat_map(|it| it.as_array().expect("a list"));
+        let all: Vec<_> = all.map(Value::to_string).collect();
+        bed.manifest("all.yaml", &all.join("\n---\n"));
+    };
+    write(false);
+    // Gossip's state directory is not the runtime directory.
+    let (gossip, manifests) = (bed.gossip(1, CLUSTER), bed.manifests());
+    let more = format!(
+        "{gossip}[kubernetes]\nmanifests = '{}'\n{KEYS}",
+        manifests.display()
+    );
+    let mut agent = start(&bed, &node, &more);
+    await_refused(&agent, &[]);
+    write(true);
+    await_refused(&agent, &EDITED);
+
+    agent.kill();
+    let prefix = format!("{}.", agent.name);
+    for entry in fs::read_dir(&agent.directory).expect("the runtime directory") {
+        let entry = entry.expect("an entry");
+        let path = entry.path();
+        let is_of_test = path
+            .extension()
+            .is_some_and(|it| it == "toml" || it == "log");
+        if entry.file_name().to_string_lossy().starts_with(&prefix) && !is_of_test {
+            let removed = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            removed.expect("removed");
+        }
+    }
+    agent.start();
+    await_refused(&agent, &EDITED);
+}
