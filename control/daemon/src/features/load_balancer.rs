@@ -7,13 +7,12 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
 use viaduct_api::status::{self, Status, WithheldIp};
-use viaduct_config::{Config, RuntimeConfig};
+use viaduct_config::Config;
 use viaduct_kubernetes::{EventProblem, EventReason};
 
-use super::{Cleanup, Context, Feature, FeatureStatus, Health};
+use super::{Context, Feature, FeatureStatus, Health};
 use crate::exposition::Metrics;
 use crate::load_balancer::attraction::Departure;
-use crate::load_balancer::refused_addresses_path;
 use crate::problem::{NodeProblem, Subject, summarize};
 use crate::services::l2_announcer::{self, L2AnnouncerStatus, Sources};
 
@@ -54,13 +53,6 @@ impl Feature for LoadBalancer {
                 tokio::time::sleep(HANDOVER_TIME).await;
             }
         })
-    }
-
-    fn cleanup<'a>(runtime: &'a RuntimeConfig, node: &'a str) -> Cleanup<'a> {
-        Cleanup {
-            files: vec![refused_addresses_path(runtime, node)],
-            ..Cleanup::default()
-        }
     }
 }
 

@@ -169,7 +169,6 @@ pub(crate) struct Cleanup<'a> {
 /// Returns each feature's part of `viaduct cleanup`, and changes nothing.
 pub(crate) fn cleanups<'a>(runtime: &'a RuntimeConfig, node: &'a str) -> Vec<Cleanup<'a>> {
     vec![
-        LoadBalancer::cleanup(runtime, node),
         Dns::cleanup(runtime, node),
         DomainPolicies::cleanup(runtime, node),
         Bgp::cleanup(runtime, node),

@@ -59,6 +59,7 @@ pub(crate) fn options(config: &Config) -> Option<WatchOptions> {
             path: path.clone(),
             service_prefixes: config.service_prefixes.clone(),
             cache: Some(manifest_cache(&config.runtime, &node)),
+            refusals: Some(crate::util::files::state_path(config, "refused-objects")),
         }),
         KubernetesConfig::Servers {
             urls,

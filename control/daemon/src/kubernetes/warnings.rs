@@ -141,6 +141,7 @@ pub(crate) fn manifest_warnings(
 fn read(mut options: WatchOptions) -> anyhow::Result<ClusterState> {
     if let ObjectSource::Manifests(directory) = &mut options.source {
         directory.cache = None;
+        directory.refusals = None;
     }
     let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
     Ok(watch(options, own)?.borrow().clone())

@@ -37,7 +37,7 @@ pub struct AssignedServices {
     /// The IPs that egress policies name and may not use, each with the Service that had it first.
     pub(crate) refused_egress_ips: BTreeMap<IpAddr, ObjectName>,
     /// The addresses that Services claim and another Service holds.
-    pub(super) lost: LostClaims,
+    pub(crate) lost: LostClaims,
     /// The subnets of the underlay interface. Empty if the load balancer is off.
     pub(crate) subnets: BTreeSet<IpNet>,
     /// The Services that lack a load-balancer IP, and the reason for each. This list is filled in
@@ -173,7 +173,10 @@ impl AddressAssigner {
         // Store the newest maps even if they are equal: they share structure with the next ones.
         if std::mem::replace(&mut self.inputs, inputs) != self.inputs {
             let mut assigned = self.assign(config, cluster);
-            let (lost, conflicts) = self.holders.resolve(config, &mut assigned.services);
+            let witnessed = cluster.witnessed_refusals();
+            let (lost, conflicts) =
+                self.holders
+                    .resolve(config, &mut assigned.services, &witnessed);
             if self.is_synced {
                 self.holders
                     .remember(&cluster.services, &assigned.services, &lost);
