@@ -246,3 +246,37 @@ fn container_without_a_pod_object_gets_its_namespace_policies() {
     });
     assert!(web.namespace.ping("10.244.1.21", 3, 56) > 0);
 }
+
+#[test]
+fn a_refused_moved_address_keeps_its_holders_labels() {
+    let mut cluster = GossipPolicyCluster::new();
+    let [web, other, db] = &cluster.pods;
+    cluster.add_pod(db, "--namespace shop --label app=db");
+    cluster.add_pod(web, "--namespace shop --label app=web");
+    cluster.add_pod(other, "--namespace shop --label app=other");
+    cluster.await_reachability("the policy to be enforced", [true, false]);
+    let claim = |pod: &Pod, app: &str| {
+        format!(
+            "[[pods]]\ninterface = 'as-{app}'\nmoved = true\naddresses = ['{}', '{}']\n\
+             namespace = 'shop'\nlabels = {{ app = '{app}' }}\n",
+            pod.v4(),
+            pod.v6()
+        )
+    };
+    let swapped = claim(web, "other") + &claim(other, "web");
+    let why = format!("policy why {} {} 8080", other.v4(), db.v4());
+    cluster.agents[1].reload(|text| text + &swapped);
+    for restarts in [false, true] {
+        let agent = &mut cluster.agents[1];
+        if restarts {
+            agent.kill();
+            agent.start();
+        }
+        wait_for("the refusal", || {
+            agent.problems_text().contains("not delegated")
+        });
+        cluster.await_reachability("the holders' labels to count", [true, false]);
+        let (_, verdict) = cluster.agents[1].command(&why);
+        assert!(verdict.starts_with("denied"), "{verdict}");
+    }
+}

@@ -1,7 +1,7 @@
 //! Derives the namespace and labels of local pods when no API server provides them. Network
 //! policies on this node use this identity, and gossip advertises it to other nodes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use viaduct_cni::protocol::PodName;
 use viaduct_config::Config;
 use viaduct_gossip::{PodGroup, PodIdentity, PodPort};
 use viaduct_model::{Cluster, ObjectName, Objects, Pod};
+use viaduct_reconciler::PortOptions;
 
 use super::desired::DesiredState;
 
@@ -41,6 +42,42 @@ pub(super) fn containers(desired: &DesiredState) -> HashMap<&str, &PodName> {
     let all = desired.containers();
     all.filter_map(|(port, it)| Some((port.name.as_deref()?, it.pod.as_ref()?)))
         .collect()
+}
+
+/// The addresses that moved pods claim, and that their owners have not delegated to this node.
+#[derive(Clone, Debug)]
+pub(crate) struct RefusedAddresses(BTreeSet<IpAddr>);
+
+impl RefusedAddresses {
+    /// Compares the pods of `config` with the `merged` ones, in the default network.
+    pub(crate) fn new(config: &Config, merged: &[PortOptions]) -> Self {
+        let moved = config.pods.iter().filter(|it| it.moved && it.network == 0);
+        let mut refused: BTreeSet<_> = moved.flat_map(|it| &it.addresses).copied().collect();
+        for pod in merged.iter().filter(|it| it.moved && it.network == 0) {
+            refused.retain(|it| !pod.addresses.contains(it));
+        }
+        Self(refused)
+    }
+
+    pub(crate) fn remove_from(&self, addresses: &mut Vec<IpAddr>) {
+        addresses.retain(|it| !self.0.contains(it));
+    }
+
+    /// Removes the addresses from the Pod objects that name `node`.
+    pub(crate) fn remove_from_pods(&self, cluster: &mut Cluster, node: &str) {
+        if self.0.is_empty() {
+            return;
+        }
+        for (name, pod) in &cluster.pods.clone() {
+            if pod.node.as_deref() == Some(node)
+                && pod.addresses.iter().any(|it| self.0.contains(it))
+            {
+                let mut pod = Pod::clone(pod);
+                self.remove_from(&mut pod.addresses);
+                cluster.pods.insert(name.clone(), Arc::new(pod));
+            }
+        }
+    }
 }
 
 /// Builds Pod objects for the pods whose namespace and labels were given in the configuration, in a
