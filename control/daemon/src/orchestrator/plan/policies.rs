@@ -10,6 +10,7 @@ use super::{FeaturePlanner, NodePlan};
 use crate::kubernetes::dns_discovery::{DnsServices, set_name_servers};
 use crate::orchestrator::inputs::Inputs;
 use crate::policy::{AddressReuseTracker, LocalPodAddresses, granted_pods, host_entity};
+use crate::state::local_pods::RefusedAddresses;
 
 #[derive(Default)]
 pub(super) struct PolicyPlanner {
@@ -35,7 +36,8 @@ impl PolicyPlanner {
         let Some(state) = plan.cluster.as_ref().filter(|_| config.policies) else {
             return;
         };
-        let containers = LocalPodAddresses::new(desired, &state.cluster);
+        let refused = RefusedAddresses::new(config, &plan.merged.wanted.ports);
+        let containers = LocalPodAddresses::new(desired, refused, &state.cluster);
         let former = (self.former).update(config, &state.cluster, &containers.addresses);
         let mut cluster = containers.apply_to(&state.cluster, &former);
         set_name_servers(&mut cluster, config, &inputs.host, &plan.dns_failover);
