@@ -139,6 +139,11 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [ingresses/status]
     verbs: [patch]
+  # Records the owners of hosts while the proxy has no load-balancer address.
+  - apiGroups: [networking.k8s.io]
+    resources: [ingressclasses]
+    resourceNames: [viaduct]
+    verbs: [patch]
   # Gateway API objects, if the cluster has the CRDs.
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, listenersets, httproutes, grpcroutes, tlsroutes, tcproutes, udproutes, backendtlspolicies, referencegrants]

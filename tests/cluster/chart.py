@@ -252,7 +252,7 @@ def least_privilege():
     if (secrets := {namespace for namespace, what in ingress if what.startswith("secrets")}) != {"shop"}:
         wrong.append(f"an ingress for the namespace shop reads Secrets in {secrets}")
     writes = {what for _, what in ingress if what.split()[1] not in ("get", "list", "watch")}
-    if writes != {"ingresses/status patch", "events create", "events patch"}:
+    if writes != {"ingresses/status patch", "ingressclasses:viaduct patch", "events create", "events patch"}:
         wrong.append(f"without the Gateway API, the ingress has {sorted(writes)}")
     plain = render("ingress.enabled=true")
     reads = {what for _, group, what in permissions(plain, "viaduct-ingress") if group.startswith("gateway.")}

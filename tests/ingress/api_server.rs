@@ -13,6 +13,8 @@ use super::{ingress, routes, server, service, site};
 use crate::common::{IngressSite, Process, run_ok, wait_for};
 
 const URL: &str = "https://127.0.0.1:6443";
+/// A record of a claim to `a.test`.
+const FORGED: &str = "viaduct/HostClaim.0.52dcf5eeb77a59de2eb7221158d2316a";
 
 /// Returns the path of a binary in the cache of `./dev cluster`.
 fn cached(name: &str) -> String {
@@ -98,7 +100,7 @@ fn tenants_are_isolated_with_a_real_api_server() {
         let objects = objects.replace("ours", "viaduct");
         objects.replace("namespace: shop", &format!("namespace: {namespace}"))
     };
-    // `bank` wins by its age or by its name, unless the status records the owner.
+    // `bank` wins by its age or by its name, unless the proxy records the owner.
     apply(&site, &tenant("bank", "b.test"));
     apply(&site, &tenant("shop", "a.test"));
     let manifests = format!("manifests = \"{}\"", site.bed.manifests().display());
@@ -115,11 +117,16 @@ fn tenants_are_isolated_with_a_real_api_server() {
         let arguments = format!("get ingress web -n {namespace} -o jsonpath={{.status}}");
         kubectl(site, &arguments, "")
     };
-    wait_for("the records", || {
-        ["shop", "bank"]
-            .iter()
-            .all(|it| status(&site, it).contains("HostClaim"))
-    });
+    let records = |site: &IngressSite| {
+        let class = kubectl(
+            site,
+            "get ingressclass viaduct -o jsonpath={.metadata.annotations}",
+            "",
+        );
+        class.matches("HostClaim").count()
+    };
+    wait_for("the records", || records(&site) == 2);
+    assert!(!status(&site, "shop").contains("ingress"));
 
     // Both slices list a pod of `shop` on another node.
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: web, namespace: shop}, \
@@ -133,9 +140,11 @@ fn tenants_are_isolated_with_a_real_api_server() {
     });
     assert!(server(&site, "a.test", "/").is_string());
 
-    // No running proxy sees the edit, which also tries to copy the owner's record.
+    // No running proxy sees the edit, which also tries to record a claim with the lowest rank.
     site.ingress.signal("-STOP");
-    let forged = format!("status: {}\nspec:\n", status(&site, "shop"));
+    let forged = format!(
+        "status: {{loadBalancer: {{ingress: [{{ports: [{{port: 80, protocol: TCP, error: {FORGED}}}]}}]}}}}\nspec:\n"
+    );
     apply(
         &site,
         &tenant("bank", "a.test").replacen("spec:\n", &forged, 1),
@@ -147,9 +156,7 @@ fn tenants_are_isolated_with_a_real_api_server() {
         assert!(has_problem(site, "namespace shop owns"));
     };
     assert_owner(&mut site);
-    wait_for("the old record to go", || {
-        !status(&site, "bank").contains("HostClaim")
-    });
+    wait_for("the old record to go", || records(&site) == 1);
 
     let balanced = r#"{"status": {"loadBalancer": {"ingress": [{"ip": "198.51.100.7"}]}}}"#;
     kubectl(
@@ -158,7 +165,7 @@ fn tenants_are_isolated_with_a_real_api_server() {
         balanced,
     );
     wait_for("the address", || {
-        status(&site, "shop").contains("198.51.100.7")
+        status(&site, "shop").contains("198.51.100.7") && records(&site) == 0
     });
     assert_owner(&mut site);
     kubectl(&site, "delete -n shop ingress web", "");

@@ -192,13 +192,13 @@ fn the_api_server_remembers_the_owner_of_a_host() {
                 "creationTimestamp": format!("{year}-01-01T00:00:00Z"),
             },
             "spec": {
-                "ingressClassName": "ours", "rules": [{ "host": host, "http": { "paths": [path] } }],
+                "ingressClassName": "viaduct", "rules": [{ "host": host, "http": { "paths": [path] } }],
             },
         })
     };
     let mut api = site.namespace.api_server(&json!({
         "ingressclasses": [{
-            "metadata": { "name": "ours" }, "spec": { "controller": "viaduct/ingress" },
+            "metadata": { "name": "viaduct" }, "spec": { "controller": "viaduct/ingress" },
         }],
         "ingresses": [object("shop", 2026, "a.test"), object("bank", 2020, "b.test")],
     }));
@@ -209,11 +209,15 @@ fn the_api_server_remembers_the_owner_of_a_host() {
     configure(&site, &manifests, &local_api_config(&site.directory()));
     configure(&site, "[ingress]", "[ingress]\ngateway_api = false");
     let _ = restart(&mut site, None);
+    let get = |path: &str| {
+        let url = format!("http://127.0.0.1:6443/apis/networking.k8s.io/v1/{path}");
+        site.curl(&[&url]).expect("an object").1
+    };
     wait_for("the record", || {
-        let url = "http://127.0.0.1:6443/apis/networking.k8s.io/v1/namespaces/shop/ingresses/shop";
-        site.curl(&[url])
-            .is_some_and(|it| it.1.contains("HostClaim"))
+        get("ingressclasses/viaduct").contains("shop viaduct/HostClaim")
     });
+    // Without an address, an entry would make the Ingress look healthy.
+    assert!(!get("namespaces/shop/ingresses/shop").contains("loadBalancer"));
     // No running proxy sees the edit.
     site.ingress.signal("-STOP");
     api.apply(&json!({ "ingresses": [object("bank", 2020, "a.test")] }));

@@ -1,6 +1,6 @@
 //! Ingresses, IngressClasses and their certificates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -13,6 +13,10 @@ pub const INGRESS_SERVICE: [&str; 2] = ["viaduct", "viaduct-ingress"];
 
 /// The prefix of the records of host claims in an Ingress's status.
 pub const HOST_CLAIM_PREFIX: &str = "viaduct/HostClaim.";
+
+/// The `IngressClass` annotation with the host claims of the Ingresses that have no address, as a
+/// [`claim_list`](crate::claim_list).
+pub const HOST_CLAIMS_ANNOTATION: &str = "viaduct/host-claims";
 
 /// An Ingress, which routes HTTP requests to Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +38,7 @@ pub struct Ingress {
     pub certificates: Vec<IngressTls>,
     /// The load-balancer IPs in the status.
     pub addresses: Vec<IpAddr>,
-    /// The load balancers' DNS names in the status, which only another controller writes.
+    /// The load balancers' DNS names in the status.
     pub hostnames: Vec<String>,
     /// The texts in the status that start with [`HOST_CLAIM_PREFIX`].
     pub host_claims: Vec<String>,
@@ -97,6 +101,8 @@ pub struct IngressClass {
     pub controller: String,
     /// Whether this is the default class, which applies to Ingresses that do not specify a class.
     pub is_default: bool,
+    /// The lines of [`HOST_CLAIMS_ANNOTATION`]: an Ingress's UID, a space and a record.
+    pub host_claims: BTreeSet<String>,
 }
 
 /// The keys of a Secret that the ingress proxy uses. The `Debug` output omits all of them.

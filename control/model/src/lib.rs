@@ -63,8 +63,9 @@ pub use gateway::{
 };
 pub use granted_pod::GrantedPod;
 pub use ingress::{
-    CaBundle, Certificate, HOST_CLAIM_PREFIX, HostRule, INGRESS_SERVICE, Ingress, IngressClass,
-    IngressObjects, IngressTls, PathRule, ServicePortRef, Target as WebTarget,
+    CaBundle, Certificate, HOST_CLAIM_PREFIX, HOST_CLAIMS_ANNOTATION, HostRule, INGRESS_SERVICE,
+    Ingress, IngressClass, IngressObjects, IngressTls, PathRule, ServicePortRef,
+    Target as WebTarget,
 };
 pub use named_port::NamedPort;
 pub use namespace::Namespace;

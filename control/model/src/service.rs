@@ -44,6 +44,9 @@ pub struct Service {
     pub other_proxy: bool,
     /// The load-balancer IPs in the status, except those with `ipMode: Proxy`.
     pub balanced: Vec<IpAddr>,
+    /// The load balancers' DNS names in the status.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub hostnames: Box<[String]>,
     /// The Service's `externalIPs`. The Service's author can choose these addresses freely, so an
     /// address might belong to any host.
     pub external: Vec<IpAddr>,

@@ -22,6 +22,11 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [ingresses/status]
     verbs: [patch]
+  # Records the owners of hosts while the proxy has no load-balancer address.
+  - apiGroups: [networking.k8s.io]
+    resources: [ingressclasses]
+    resourceNames: [viaduct]
+    verbs: [patch]
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]

@@ -2,8 +2,8 @@
 //!
 //! An object's creation time cannot tell that order, because an old object can be edited to claim
 //! any name. A claim therefore queues behind all claims that the proxy already knows. With an API
-//! server, the order of host claims is also recorded in the Ingresses' statuses, where other
-//! replicas and later processes find it. With manifest files, it is saved in a file.
+//! server, the order of host claims is also recorded in its objects, where other replicas and
+//! later processes find it. With manifest files, it is saved in a file.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -71,7 +71,9 @@ fn kind(target: GatewayWriteTarget) -> Option<&'static str> {
         GatewayWriteTarget::UdpRoute => "UDPRoute",
         GatewayWriteTarget::ListenerSet => "ListenerSet",
         GatewayWriteTarget::BackendTlsPolicy => "BackendTLSPolicy",
-        GatewayWriteTarget::Service | GatewayWriteTarget::Ingress => return None,
+        GatewayWriteTarget::Service
+        | GatewayWriteTarget::Ingress
+        | GatewayWriteTarget::IngressClass => return None,
     })
 }
 

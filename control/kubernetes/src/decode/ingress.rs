@@ -6,8 +6,8 @@ use k8s_openapi::ByteString;
 use kube::core::ObjectMeta;
 use serde::Deserialize;
 use viaduct_model::{
-    CaBundle, Certificate, Cluster, HOST_CLAIM_PREFIX, HostRule, Ingress, IngressClass, IngressTls,
-    ObjectName, Objects, PathRule, ServicePortRef, WebTarget,
+    CaBundle, Certificate, Cluster, HOST_CLAIM_PREFIX, HOST_CLAIMS_ANNOTATION, HostRule, Ingress,
+    IngressClass, IngressTls, ObjectName, Objects, PathRule, ServicePortRef, WebTarget, claim_list,
 };
 
 use super::{StoredKind, cluster_scoped_name, metadata, namespaced_name};
@@ -266,6 +266,11 @@ impl StoredKind for ClassObject {
             is_default: annotations
                 .get(DEFAULT_CLASS_ANNOTATION)
                 .is_some_and(|it| it == "true"),
+            host_claims: claim_list::decode(
+                annotations
+                    .get(HOST_CLAIMS_ANNOTATION)
+                    .map_or("", String::as_str),
+            ),
         }
     }
 }

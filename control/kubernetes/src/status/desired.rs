@@ -105,6 +105,8 @@ pub enum GatewayWriteTarget {
     BackendTlsPolicy,
     /// The status of an Ingress.
     Ingress,
+    /// The annotations of an `IngressClass`.
+    IngressClass,
     /// The entire Service that exposes a Gateway.
     Service,
 }

@@ -17,9 +17,9 @@ use viaduct_model::{GATEWAY_CONTROLLER, GATEWAY_NAME_ANNOTATION, ObjectName};
 use super::desired::{DesiredStatus, GatewayUpdates, GatewayWriteTarget};
 use super::schedule::{POLL_INTERVAL, WriteSchedule};
 use crate::decode::{
-    BackendTlsPolicyObject, GatewayClassObject, GatewayObject, GrpcRouteObject, HttpRouteObject,
-    IngressObject, ListenerSetObject, ServiceObject, StoredKind, TcpRouteObject, TlsRouteObject,
-    UdpRouteObject,
+    BackendTlsPolicyObject, ClassObject, GatewayClassObject, GatewayObject, GrpcRouteObject,
+    HttpRouteObject, IngressObject, ListenerSetObject, ServiceObject, StoredKind, TcpRouteObject,
+    TlsRouteObject, UdpRouteObject,
 };
 use crate::store::ObjectStore;
 
@@ -118,6 +118,7 @@ async fn write(
             let api = Api::<IngressObject>::namespaced(client, namespace);
             write_status(&api, store, &name.name, wanted).await
         }
+        GatewayWriteTarget::IngressClass => annotate_class(client, store, &name.name, wanted).await,
         GatewayWriteTarget::Service if wanted.is_null() => delete_service(client, name).await,
         GatewayWriteTarget::Service => {
             let api = Api::<ServiceObject>::namespaced(client, namespace);
@@ -149,6 +150,25 @@ where
     let patch = json!({ "metadata": { "resourceVersion": version }, "status": wanted });
     let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
     api.patch_status(name, &params, &patch).await?;
+    Ok(WriteOutcome::Done)
+}
+
+/// Patches an `IngressClass`'s annotations, unless the object differs from the copy in `store`.
+async fn annotate_class(
+    client: Client,
+    store: &ObjectStore,
+    name: &str,
+    wanted: Value,
+) -> Result<WriteOutcome, Error> {
+    let api = Api::<ClassObject>::all(client);
+    let object = api.get(name).await?;
+    let version = object.meta().resource_version.clone();
+    if !store.is_current(object) {
+        return Ok(WriteOutcome::Changed);
+    }
+    let patch = json!({ "metadata": { "resourceVersion": version, "annotations": wanted } });
+    api.patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await?;
     Ok(WriteOutcome::Done)
 }
 

@@ -32,8 +32,7 @@ use crate::decode::{
     TlsRouteObject, UdpRouteObject, for_unsupported_kinds,
 };
 use crate::state::ClusterState;
-use crate::status::desired::DesiredStatus;
-use crate::status::desired::GatewayWriteTarget::Ingress;
+use crate::status::desired::{DesiredStatus, GatewayWriteTarget};
 use crate::status::events::EventRecorder;
 use crate::status::node_status::sync_node_status;
 use crate::status::{gateway_status, lb_status};
@@ -274,6 +273,13 @@ async fn watch_dns_service(watcher: ReflectorFactory<'_>) {
     );
 }
 
+const fn is_of_ingress(target: GatewayWriteTarget) -> bool {
+    matches!(
+        target,
+        GatewayWriteTarget::Ingress | GatewayWriteTarget::IngressClass
+    )
+}
+
 /// Watches the ingress proxy's objects, and writes their statuses. Does nothing without a `scope`.
 async fn watch_web(
     watcher: ReflectorFactory<'_>,
@@ -296,7 +302,7 @@ async fn watch_web(
                 watcher.within::<ListenerSetObject>(namespaces, None),
                 watcher.within::<UdpRouteObject>(namespaces, None),
                 watcher.within::<GrantObject>(namespaces, None),
-                gateway_status::run(client, store, desired.clone(), |it| it != Ingress),
+                gateway_status::run(client, store, desired.clone(), |it| !is_of_ingress(it)),
             );
         }
     };
@@ -305,7 +311,7 @@ async fn watch_web(
         watcher.within::<IngressObject>(namespaces, None),
         watcher.within::<SecretObject>(namespaces, Some(SECRET_SELECTOR)),
         watcher.within::<BackendTlsPolicyObject>(namespaces, None),
-        gateway_status::run(client, store, desired.clone(), |it| it == Ingress),
+        gateway_status::run(client, store, desired.clone(), is_of_ingress),
         gateways,
         config_maps::watch_referenced(watcher, namespaces),
     );

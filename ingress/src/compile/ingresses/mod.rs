@@ -96,7 +96,12 @@ impl Compilation<'_> {
             IngressSource::new(name, it, NginxAnnotations::parse(&mut context, name, it))
         });
         let mut sources: Vec<_> = sources.collect();
-        let owners = HostOwners::new(&mut sources, &options.behavior.shared_hosts, claims);
+        let owners = HostOwners::new(
+            cluster,
+            &mut sources,
+            &options.behavior.shared_hosts,
+            claims,
+        );
         for source in &mut sources {
             self.refuse_foreign_hosts(source, &owners);
         }
@@ -159,28 +164,6 @@ impl Compilation<'_> {
         (self.output.served).extend(canaries.iter().map(|it| Arc::clone(&it.name)));
         self.add_ingress_ports(listener, tls, &client_certificate_hosts);
         sources.iter().flat_map(auth_urls).collect()
-    }
-
-    fn update_ingress_statuses(&mut self, sources: &[IngressSource<'_>], owners: &HostOwners<'_>) {
-        let (cluster, addresses) = (self.cluster, self.proxy_addresses());
-        for source in sources {
-            let name = &source.object.name;
-            // An object from a manifest file has no UID, and no status to write.
-            let claims = source.claims.iter().filter(|_| source.object.uid.is_some());
-            let records: Vec<_> = claims
-                .filter_map(|it| Some(status::record(it, owners.rank(it, &name.namespace)?)))
-                .collect();
-            self.update_ingress_status((name, source.ingress), &addresses, &records);
-        }
-        // An Ingress that leaves for another class gives up its claims.
-        let mut classes = cluster.web.classes.values();
-        if classes.any(|it| it.controller == CONTROLLER) {
-            for (name, it) in &cluster.web.ingresses {
-                if !it.host_claims.is_empty() && !is_ours(cluster, it) {
-                    self.update_ingress_status((name, it), &[], &[]);
-                }
-            }
-        }
     }
 
     fn add_ingress_ports(

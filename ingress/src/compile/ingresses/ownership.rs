@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use viaduct_model::Cluster;
+
 use super::annotations::{SHARE, items};
 use super::source::{IngressSource, is_wide, name_of, wildcard_of, www_alias};
 use super::status::recorded_ranks;
@@ -78,6 +80,7 @@ fn claims_of(source: &IngressSource<'_>) -> BTreeMap<Arc<str>, ClaimKind> {
 impl<'a> HostOwners<'a> {
     /// Adds the claims of `sources` to `order`, and decides them.
     pub(super) fn new(
+        cluster: &Cluster,
         sources: &mut [IngressSource<'a>],
         granted: &'a BTreeMap<String, Vec<String>>,
         order: &mut ClaimOrder,
@@ -88,7 +91,7 @@ impl<'a> HostOwners<'a> {
             let ingress = source.ingress;
             let guests = ingress.annotations.get(SHARE);
             let guests = guests.map(|it| Rc::new(items(it).collect::<BTreeSet<_>>()));
-            let rank_of = recorded_ranks(ingress);
+            let rank_of = recorded_ranks(cluster, ingress);
             for (name, kind) in claims_of(source) {
                 let namespace = Arc::clone(&source.object.name.namespace);
                 if let Some(guests) = &guests {

@@ -176,6 +176,7 @@ impl StoredKind for ServiceObject {
                 .filter(|it| it.ip_mode.as_deref() != Some("Proxy"))
                 .filter_map(|it| it.ip.as_deref()?.parse().ok())
                 .collect(),
+            hostnames: ingress.into_iter().filter_map(|it| it.hostname).collect(),
             balancing,
             external: (spec.external_ips.iter().flatten())
                 .filter_map(|it| it.parse().ok())

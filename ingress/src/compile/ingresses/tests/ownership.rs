@@ -49,10 +49,18 @@ impl Site {
 
     fn write(&mut self, compiled: &Compiled) {
         for ((kind, name), status) in &compiled.pending_writes {
-            assert_eq!(*kind, GatewayWriteTarget::Ingress);
             let mut all = self.objects.iter_mut();
             let object = all.find(|it| it["metadata"]["name"] == *name.name);
-            object.expect("an Ingress")["status"] = status.clone();
+            let object = object.expect("an object");
+            match kind {
+                GatewayWriteTarget::Ingress => object["status"] = status.clone(),
+                GatewayWriteTarget::IngressClass => {
+                    object["metadata"]["annotations"] = status.clone();
+                    let annotations = object["metadata"]["annotations"].as_object_mut();
+                    annotations.expect("a map").retain(|_, it| !it.is_null());
+                }
+                _ => panic!("{kind:?}"),
+            }
         }
     }
 
@@ -294,4 +302,67 @@ fn the_status_keeps_another_controllers_hostname() {
     let entry = &site.objects[0]["status"]["loadBalancer"]["ingress"][0];
     assert_eq!(entry["hostname"], "lb.example");
     assert!(entry["ports"].is_array());
+}
+
+fn recording_class() -> Value {
+    json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
+        "metadata": { "name": "viaduct" }, "spec": { "controller": "viaduct/ingress" },
+    })
+}
+
+#[test]
+fn the_class_records_the_owners_until_the_status_has_an_address() {
+    for address in [
+        json!({ "ip": "198.51.100.7" }),
+        json!({ "hostname": "lb.example" }),
+    ] {
+        let owner = created(ingress("shop/one", &["a/"]), 2026);
+        let mut site = Site::new(&[recording_class(), owner]);
+        site.objects
+            .push(created(ingress("bank/two", &["a/"]), 2020));
+        assert_outcomes(&site.restart(), &[("a/", "shop/one")]);
+        assert!(site.objects.iter().all(|it| it["status"].is_null()));
+        assert_eq!(
+            site.objects[0]["metadata"]["annotations"]["viaduct/host-claims"],
+            include_str!("../../../../../tests/compat/version-1.host-claims")
+        );
+
+        site.objects.push(json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": { "name": "viaduct-ingress", "namespace": "viaduct" },
+            "status": { "loadBalancer": { "ingress": [address] } },
+        }));
+        // The proxy may stop after any write.
+        for _ in 0..2 {
+            let mut compiled = site.compile();
+            let last = compiled.pending_writes.pop_last();
+            compiled.pending_writes = last.into_iter().collect();
+            site.write(&compiled);
+            site.compiler = TableCompiler::default();
+            assert_outcomes(&site.compile(), &[("a/", "shop/one")]);
+        }
+        assert_outcomes(&site.restart(), &[("a/", "shop/one")]);
+        assert_eq!(site.objects[0]["metadata"]["annotations"], json!({}));
+        let entry = &site.objects[1]["status"]["loadBalancer"]["ingress"][0];
+        assert_eq!(
+            (&entry["ip"], &entry["hostname"]),
+            (&address["ip"], &address["hostname"])
+        );
+    }
+}
+
+#[test]
+fn records_that_overflow_the_class_are_in_the_status() {
+    let rules: Vec<_> = (0..2_000).map(|it| format!("h{it}/")).collect();
+    let rules: Vec<_> = rules.iter().map(String::as_str).collect();
+    let mut site = Site::new(&[
+        recording_class(),
+        created(ingress("bank/many", &rules), 2020),
+        created(ingress("shop/one", &["a/"]), 2026),
+    ]);
+    assert!(site.objects[1]["status"].is_null());
+    site.objects
+        .push(created(ingress("bank/two", &["a/"]), 2020));
+    assert_outcomes(&site.restart(), &[("a/", "shop/one")]);
 }
