@@ -49,6 +49,8 @@ fn objects(is_edited: bool) -> Value {
 fn await_refused(agent: &TestAgent, refused: &[&str]) {
     wait_for(&format!("{} to refuse {refused:?}", agent.name), || {
         let problems = agent.status().problems.into_iter();
+        // The mock API server also lists the policies as those of other projects.
+        let problems = problems.filter(|it| !it.text.contains("does not support"));
         let mut objects: Vec<_> = problems.filter_map(|it| it.object).collect();
         objects.retain(|it| it.contains(" shop/"));
         objects.sort();
