@@ -12,6 +12,7 @@ mod ownership;
 mod passthrough;
 mod paths;
 mod protections;
+mod records;
 mod redirects;
 mod shared_hosts;
 mod source;

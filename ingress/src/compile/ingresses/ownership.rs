@@ -12,8 +12,8 @@ use std::sync::Arc;
 use viaduct_model::Cluster;
 
 use super::annotations::{SHARE, items};
+use super::records::recorded_ranks;
 use super::source::{IngressSource, is_wide, name_of, wildcard_of, www_alias};
-use super::status::recorded_ranks;
 use crate::compile::Compilation;
 use crate::compile::claims::{Claim, ClaimOrder};
 
