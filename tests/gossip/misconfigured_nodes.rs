@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
-use std::thread::{self, sleep};
+use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::json;
@@ -282,30 +282,52 @@ fn a_host_that_has_lost_its_prefix_assigns_no_addresses() {
     Runtime::new(&loser).add(&container);
 }
 
-/// The first host's seed is down at first. The new host's ADD arrives before any gossip.
+/// The first host is one of the seeds, and the other seed is down. The new host is behind a firewall.
 #[test]
 fn a_new_host_assigns_no_address_until_it_has_heard_its_peers() {
     let mut bed = Testbed::new();
     let nodes = [1, 2].map(|n| bed.node(n, 1));
-    let [early, late] = ["early", "late"].map(|it| Container::new(&bed.namespace(it)));
-    let holder = bed.gossiping_agent(&nodes[1], &[], 1);
-    Runtime::new(&holder).add(&early);
+    let [early, late, alone] =
+        ["early", "late", "alone"].map(|it| Container::new(&bed.namespace(it)));
+    let gossip = bed
+        .gossip(9, CLUSTER)
+        .replace(":7950\"]", ":7950\", \"192.0.2.2:7950\"]");
+    let setup = AgentSetup {
+        more: &gossip,
+        ..AgentSetup::default()
+    };
     let host = &nodes[0].namespace;
     run_ok(host.command("nft").arg(
         "add table inet cut; add chain inet cut in { type filter hook input priority 0; }; \
          add rule inet cut in udp dport 7950 drop",
     ));
-    let mut newcomer = bed.gossiping_agent(&nodes[0], &[], 2);
+    let [mut holder, mut newcomer] = [1, 0].map(|n| bed.agent_with(&nodes[n], &[], &[], &setup));
+    let_a_second_pass();
     newcomer.edit_config("10.244.1.0/24", "10.244.2.0/24");
-    restart(&mut newcomer);
-    let (_, why) = thread::scope(|scope| {
-        scope.spawn(|| {
-            let_a_second_pass();
-            host.run("nft delete table inet cut");
-        });
-        Runtime::new(&newcomer).call("ADD", &late).failed()
-    });
+    // The second restart finds the prefix in `NODE.claims`.
+    for _ in 0..2 {
+        restart(&mut newcomer);
+    }
+    Runtime::new(&holder).add(&early);
+    let (_, why) = Runtime::new(&newcomer).call("ADD", &late).failed();
+    assert!(why.contains("no gossip peer responds"), "{why}");
+    assert!(
+        newcomer
+            .command("status")
+            .1
+            .contains("assigns no addresses")
+    );
+    host.run("nft delete table inet cut");
+    let (_, why) = Runtime::new(&newcomer).call("ADD", &late).failed();
     assert!(why.contains("first, so other nodes route it to"), "{why}");
+
+    // With a prefix that it has checked, the host needs no peer.
+    newcomer.edit_config("10.244.2.0/24", "10.244.1.0/24");
+    restart(&mut newcomer);
+    Runtime::new(&newcomer).add(&late);
+    holder.stop();
+    restart(&mut newcomer);
+    Runtime::new(&newcomer).add(&alone);
 }
 
 /// The second machine has a copy of the first one's key, or a key of its own, which it may certify
@@ -353,6 +375,36 @@ fn the_first_machine_keeps_its_name() {
             });
         }
     }
+}
+
+#[test]
+fn the_original_gets_its_routes_back_from_a_clone() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    let [observer, mut owner] = [0, 1].map(|n| bed.gossiping_agent(&nodes[n], &[], 1));
+    let await_vtep = |vtep: &str| {
+        wait_for(&format!("routes via {vtep}"), || {
+            let routes = observer.routes().routes;
+            routes.len() == 2 && routes.iter().all(|it| it.vtep == vtep)
+        });
+    };
+    await_vtep("192.0.2.2");
+    let records = bed.state().join(format!("{}.records", owner.name));
+    wait_for("the record cache", || records.exists());
+    owner.stop();
+    let mut copy = std::process::Command::new("cp");
+    run_ok(
+        copy.arg("-a")
+            .arg(bed.state())
+            .arg(bed.directory.path().join("copy")),
+    );
+    let twin = start_twin(&bed, &nodes[2], &owner, "copy");
+    await_vtep("192.0.2.3");
+    let_a_second_pass();
+    owner.start();
+    await_problem(&twin, "has the same name as this one", false);
+    await_vtep("192.0.2.2");
+    wait_for("the original to be ready", || owner.status().ready);
 }
 
 /// The clone has the original's WireGuard key, so its sessions would replace the original's.

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::ClaimAges;
 use crate::record::{NodeRecord, RecordContent};
+use crate::wire::Claim;
 
 /// The length of the probation period that starts when this node first sees another node's claim to
 /// a prefix. During this period, the new claim loses any conflict with claims that were already
@@ -28,6 +29,12 @@ const MAX_BACKDATING_SECS: u64 = 24 * 3600;
 /// Identifies a claim (a prefix that a node advertises as its own) by VNI and prefix.
 pub(super) type ClaimKey = (u32, IpNet);
 
+impl Claim {
+    pub(super) const fn key(&self) -> ClaimKey {
+        (self.vni, self.prefix)
+    }
+}
+
 /// Returns whether two claims have an address in common.
 pub(super) fn overlap((vni, prefix): ClaimKey, (other_vni, other): ClaimKey) -> bool {
     vni == other_vni && (prefix.contains(&other) || other.contains(&prefix))
@@ -38,7 +45,7 @@ pub(super) fn overlap((vni, prefix): ClaimKey, (other_vni, other): ClaimKey) -> 
 pub(super) struct SeenClaim {
     /// The Unix time at which this node first saw the prefix claim. `None` if the claim arrived
     /// just after this node had joined the cluster without cached records. A dispute
-    /// [postpones](ClaimHistory::postpone) it.
+    /// [changes](ClaimHistory::count_from) it.
     pub(super) first_seen: Option<u64>,
     /// The timestamp that the prefix claim stated when this node first saw the claim.
     pub(super) since: u64,
@@ -167,39 +174,29 @@ impl ClaimHistory {
         until.is_some_and(|until| now < until)
     }
 
-    /// Records `since` as the timestamp of the claim `key` of node `name`. Returns whether the claim
-    /// is new, or its timestamp has gone back.
-    pub(super) fn note_timestamp(&mut self, name: &str, key: ClaimKey, since: u64) -> bool {
-        (self.get_mut(name, key)).is_some_and(|it| since < mem::replace(&mut it.last_since, since))
+    /// Records `since` as the timestamp of the claim `key` of node `name`, and returns the previous
+    /// one.
+    pub(super) fn swap_timestamp(&mut self, name: &str, key: ClaimKey, since: u64) -> Option<u64> {
+        Some(mem::replace(
+            &mut self.get_mut(name, key)?.last_since,
+            since,
+        ))
     }
 
     /// Returns the other nodes' claims that overlap the claim `key` of node `name`, and that this
-    /// node saw earlier.
+    /// node saw earlier. Claims that arrived together count by their first timestamps.
     pub(super) fn predecessors(&self, name: &str, key: ClaimKey) -> Vec<(&str, ClaimKey)> {
-        let first_seen = self.get(name, key).and_then(|it| it.first_seen);
+        let order = |it: &SeenClaim| (it.first_seen, it.since);
+        let arrival = self.get(name, key).map(order);
         let mut all = Vec::new();
         for (holder, node) in &self.nodes {
             for (held, earlier) in &node.claims {
-                if earlier.first_seen < first_seen && overlap(key, *held) && holder != name {
+                if Some(order(earlier)) < arrival && overlap(key, *held) && holder != name {
                     all.push((holder.as_str(), *held));
                 }
             }
         }
         all
-    }
-
-    /// Puts the claim `key` of node `name`, whose timestamp is `since`, on `probation`.
-    pub(super) fn suspend(
-        &mut self,
-        name: &str,
-        key: ClaimKey,
-        since: u64,
-        probation: (u64, Duration),
-    ) {
-        if let Some(seen) = self.get_mut(name, key) {
-            seen.probation = Some(probation);
-            seen.since = seen.since.min(since);
-        }
     }
 
     pub(super) fn end_probation(&mut self, name: &str, key: ClaimKey) {
@@ -208,13 +205,18 @@ impl ClaimHistory {
         }
     }
 
-    /// Makes the claim `key` of node `name` count from `floor` at the earliest. It does so through
-    /// the limit on backdating, which survives a restart.
-    pub(super) fn postpone(&mut self, name: &str, key: ClaimKey, floor: u64) {
-        if let Some(seen) = self.get_mut(name, key) {
-            let first_seen = floor.saturating_add(MAX_BACKDATING_SECS);
-            seen.first_seen = seen.first_seen.max(Some(first_seen));
+    /// Makes `claim` count from `floor` at the earliest. It does so through the limit on backdating,
+    /// which survives a restart.
+    pub(super) fn count_from(&mut self, claim: &Claim, floor: u64) {
+        if let Some(seen) = self.get_mut(&claim.node, claim.key()) {
+            seen.first_seen = Some(floor.saturating_add(MAX_BACKDATING_SECS));
+            seen.since = seen.since.min(claim.since);
         }
+    }
+
+    /// Sets the time that [`first_seen`](Self::first_seen) returns for node `name`.
+    pub(super) fn set_first_seen(&mut self, name: &str, at: u64) {
+        self.nodes.entry(name.to_owned()).or_default().first_seen = at;
     }
 
     fn get_mut(&mut self, name: &str, key: ClaimKey) -> Option<&mut SeenClaim> {

@@ -14,6 +14,7 @@ use ring::signature::Ed25519KeyPair;
 use viaduct_mounts::state_files;
 
 use crate::record::{MAX_JUMP, MAX_SECONDS};
+use crate::unchecked;
 
 /// An error from loading or storing a node's keys or state.
 #[derive(Debug, thiserror::Error)]
@@ -110,6 +111,7 @@ fn claims_file(directory: &Path, node: &str) -> PathBuf {
 ///
 /// A new prefix gets the current time, or inherits the timestamp of an earlier claim that contains
 /// it. An older claim inside a wanted prefix is returned too, so that this part keeps its age.
+/// A prefix with new addresses also creates the file `NODE.unchecked`.
 ///
 /// # Errors
 /// Fails if the directory cannot be created. A failed write is only logged, and the unsaved claims
@@ -139,6 +141,14 @@ pub fn update_claim_timestamps(
         if around.any(|key| claims.get(key).is_some_and(|wide| since < wide)) {
             claims.insert(*old, *since);
         }
+    }
+    let is_held = |key| before.keys().any(|old| inside(key, old));
+    if !wanted
+        .iter()
+        .all(|key| before.contains_key(key) || is_held(key))
+        && let Err(error) = unchecked::record(directory, node)
+    {
+        tracing::warn!("cannot persist that this node has a new prefix: {error}");
     }
     if claims != before
         && let Err(error) = write_claims(&path, &claims)

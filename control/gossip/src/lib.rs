@@ -27,6 +27,7 @@ mod signature_cache;
 mod store;
 mod transport;
 mod trust;
+mod unchecked;
 mod wire;
 
 pub use ring::signature::Ed25519KeyPair;
@@ -69,4 +70,4 @@ pub use transport::{
     RejectedRecordStatus,
 };
 pub use trust::{GossipAddresses, TrustError, TrustPolicy};
-pub use wire::{AbsenceVote, Dispute, GossipMessage, Member};
+pub use wire::{AbsenceVote, Claim, GossipMessage, Member};

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::cipher::{MAX_MESSAGE, SMALL_MESSAGE};
@@ -68,14 +69,22 @@ pub enum AbsenceVote {
     Forgotten,
 }
 
-/// A conflict between two nodes' prefix claims, whose timestamps contradict their order of arrival.
+/// A node's claim to a prefix, as its record states it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Dispute {
-    /// The node whose claim arrived later, but has the older timestamp.
-    pub claimant: String,
-    /// The node whose claim arrived first.
-    pub holder: String,
+pub struct Claim {
+    /// The network's VNI.
+    pub vni: u32,
+    /// The claimed prefix.
+    pub prefix: IpNet,
+    /// The claimant's name.
+    pub node: String,
+    /// The claim's timestamp.
+    pub since: u64,
 }
+
+/// A vote on a contested claim: the timestamp that would rank it behind the rivals that came first,
+/// or 0 if none did. A voter that saw the claims arrive together abstains with `None`.
+pub(crate) type Ballot = Option<u64>;
 
 /// A gossip protocol message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,8 +149,29 @@ pub enum GossipMessage {
     /// Summaries of the sender's pod records, in reply to [`PodDigest`](Self::PodDigest). A pod
     /// record is a signed list of some of a node's pods.
     PodRanges(Vec<SummaryRange>),
-    /// Notifies a party of a dispute that the sender saw the holder's claim first.
-    Backdated(Dispute),
+    /// Asks for the receiver's vote on a claim that overlaps claims with later timestamps.
+    ClaimQuery {
+        /// The contested claim.
+        claim: Claim,
+        /// A random number.
+        nonce: u64,
+    },
+    /// Replies to [`ClaimQuery`](Self::ClaimQuery).
+    ClaimBallot {
+        /// The contested claim.
+        claim: Claim,
+        /// The query's nonce.
+        nonce: u64,
+        /// The vote.
+        ballot: Ballot,
+    },
+    /// States since when the sender's machine has had the name that it shares with the receiver.
+    Tenure {
+        /// The sender's incarnation at its first start on that machine.
+        since: u64,
+        /// Whether the receiver must reply with its own tenure.
+        wants_reply: bool,
+    },
 }
 
 impl GossipMessage {

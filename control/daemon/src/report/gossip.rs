@@ -318,8 +318,17 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
     } else {
         ""
     };
+    let first = if status
+        .nodes
+        .get(&status.me.name)
+        .is_some_and(|it| it.is_joining)
+    {
+        "; until a peer responds, this node assigns no addresses, unless `peers` lists it too"
+    } else {
+        ""
+    };
     let fix = format!(
-        "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]",
+        "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]{first}",
         peer.port
     );
     let problem = NodeProblem::minor(Subject::Gossip, text, Some(fix));

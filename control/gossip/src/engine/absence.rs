@@ -151,13 +151,22 @@ impl AbsenceTracker {
     /// Returns the majority vote of the peers on whether this node was absent (unreachable for a
     /// long time, or removed from the cluster), or `No` if there is no recent poll.
     pub(super) fn poll_result(&self, is_live: impl Fn(&str) -> bool, now: Duration) -> AbsenceVote {
-        let asked = self.poll_started;
-        if asked.is_none_or(|at| now.saturating_sub(at) >= VOTE_TTL) {
+        if !self.is_poll_recent(now) {
             return AbsenceVote::No;
         }
         let most = |how: &AbsenceVote| self.has_majority(*how, &is_live);
         let kinds = [AbsenceVote::Forgotten, AbsenceVote::Silent];
         kinds.into_iter().find(most).unwrap_or(AbsenceVote::No)
+    }
+
+    /// Returns whether most voters of a recent poll have replied that this node was not absent.
+    pub(super) fn was_present(&self, now: Duration) -> bool {
+        let present = (self.voters.values()).filter(|it| it.vote == Some(AbsenceVote::No));
+        self.is_poll_recent(now) && 2 * present.count() > self.voters.len()
+    }
+
+    fn is_poll_recent(&self, now: Duration) -> bool {
+        (self.poll_started).is_some_and(|at| now.saturating_sub(at) < VOTE_TTL)
     }
 
     /// Updates the history of a node's absence from the cluster. An absence starts if `new` is a

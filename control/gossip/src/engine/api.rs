@@ -109,7 +109,7 @@ pub struct NodeSnapshot {
     /// The source address of the node's datagrams.
     pub heard_from: Option<SocketAddr>,
     /// The Unix time at which the node's signed record of its addresses and prefixes was first
-    /// stored, or 0 for the local node.
+    /// stored. The local node has its tenure here.
     pub first_held: u64,
     /// The Unix timestamps of the node's prefix claims (prefixes advertised as a node's own), as
     /// used to resolve conflicts between claims.

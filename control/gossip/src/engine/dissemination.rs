@@ -55,6 +55,10 @@ impl Engine {
             // Skip records in this node's own name, since it publishes its own.
             let name = signed.peek().map(|(name, ..)| NameHash::of(name));
             if name == Some(me) {
+                if let Ok(RecordContent::Here { gossip, .. }) = signed.decode().map(|it| it.content)
+                {
+                    self.tenures.cached_address = Some(gossip);
+                }
                 continue;
             }
             if let OfferOutcome::Accepted { name, .. } = self.store.restore(signed, self.clock, now)
@@ -72,7 +76,7 @@ impl Engine {
     /// their prefixes and pods, the history of their prefix claims (prefixes advertised as a node's
     /// own), and the names of the nodes that were declared stale after a long outage. A record can
     /// have several datagram-sized parts, and the first parts of all records are listed before any
-    /// other parts.
+    /// other parts. The first part of this node's record comes last, for its [tenure](super::tenure).
     pub fn to_cache(&self) -> RecordCache {
         let me = &self.membership.me().name;
         let heads = self.store.iter().filter(|held| held.record.part == 0);
@@ -80,8 +84,11 @@ impl Engine {
         let pods = self.store.table(TableKind::Pods).iter();
         let all = heads.chain(parts).chain(pods);
         let others = all.filter(|held| held.record.name != *me);
+        let mut records: Vec<_> = others.map(|held| held.signed.clone()).collect();
+        let own = self.store.head(me).filter(|_| !records.is_empty());
+        records.extend(own.map(|held| held.signed.clone()));
         RecordCache {
-            records: others.map(|held| held.signed.clone()).collect(),
+            records,
             nodes: self.claim_history.to_persisted(),
             stale: self.liveness.stale_nodes().cloned().collect(),
         }

@@ -1,5 +1,5 @@
 //! Detects when a starting node has received the cluster's records. Until then, it cannot know
-//! whether another node holds its prefixes.
+//! whether another node holds its prefixes. See "Join" in docs/internals/gossip-protocol.md.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::store::TableKind;
 const ROUND: Duration = Duration::from_millis(250);
 /// The number of successive digests that must bring no further record.
 const QUIET_ROUNDS: u32 = 3;
-/// The number of rounds after which a node assumes that it is the first one. Unlike a deadline, a
-/// count cannot expire while the agent is busy starting.
+/// The number of rounds after which a node stops waiting, unless it needs a peer. Unlike a deadline,
+/// a count cannot expire while the agent is busy starting.
 const MAX_ROUNDS: u32 = 40;
 
 /// The progress of a node that is joining the cluster.
@@ -21,12 +21,27 @@ pub(super) struct Joining {
     quiet_rounds: u32,
     /// The number of stored records at the last round.
     records: usize,
+    /// The rounds without the peer that this node needs. They do not count in `rounds`.
+    lone_rounds: u32,
 }
 
 impl Engine {
     /// Returns whether this node is still waiting for the cluster's records.
     pub const fn is_joining(&self) -> bool {
         self.joining.is_some()
+    }
+
+    /// Sets whether the join may end only after a peer has responded.
+    pub const fn set_needs_peer(&mut self, needs_peer: bool) {
+        self.needs_peer = needs_peer;
+    }
+
+    /// Returns whether this node has long waited for a peer. Its new claims are then unused, however
+    /// old their timestamps are.
+    pub(super) fn has_waited_for_peer(&self) -> bool {
+        self.joining
+            .as_ref()
+            .is_some_and(|it| it.lone_rounds >= MAX_ROUNDS)
     }
 
     pub(super) fn start_joining(&mut self, now: Duration) {
@@ -51,15 +66,19 @@ impl Engine {
             0
         };
         joining.records = table.len();
-        joining.rounds += 1;
+        if self.needs_peer && !has_peer {
+            joining.lone_rounds = joining.lone_rounds.saturating_add(1);
+        } else {
+            joining.rounds += 1;
+        }
         if joining.quiet_rounds < QUIET_ROUNDS && joining.rounds < MAX_ROUNDS {
             self.pull();
             self.timers.schedule(now + ROUND, EngineTimer::Join);
             return;
         }
+        self.yield_pending_claims(now);
         self.joining = None;
         self.liveness.mark_changed(&self.membership.me().name);
-        self.yield_pending_claims(now);
         self.end_rivals_probation();
     }
 }

@@ -11,6 +11,7 @@
 mod absence;
 mod acceptance;
 mod api;
+mod ballots;
 mod channel;
 mod clones;
 mod diagnostics;
@@ -29,9 +30,10 @@ mod pods;
 mod reachability;
 mod seeds;
 mod swim;
+mod tenure;
 mod timers;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::mem;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,11 +47,11 @@ use self::absence::AbsenceTracker;
 use self::acceptance::Acceptance;
 pub use self::acceptance::OwnRejections;
 pub use self::api::{EngineOptions, GossipEvent, NodeSnapshot, SwimTimings};
+use self::ballots::Polls;
 use self::channel::Channel;
 use self::clones::DeferredMove;
 use self::diagnostics::PeerDiagnostics;
 pub use self::diagnostics::{OneWayPeer, RejectedRecord};
-use self::disputes::Tally;
 use self::dissemination::{PUSH_INTERVAL, QueuedPush};
 use self::fragmentation::RecordTransfers;
 use self::joining::Joining;
@@ -61,6 +63,7 @@ pub use self::parts::Announcement;
 use self::pod_parts::PodParts;
 use self::seeds::Seeds;
 pub use self::swim::Membership;
+use self::tenure::Tenures;
 use self::timers::{EngineTimer, TimerQueue};
 use crate::certificate::Certificate;
 use crate::cipher::DatagramCipher;
@@ -69,7 +72,7 @@ use crate::datagram_error::DatagramError;
 use crate::record::SignedRecord;
 use crate::store::{RecordStore, TableKind};
 use crate::trust::GossipAddresses;
-use crate::wire::{Dispute, GossipMessage, Member};
+use crate::wire::{GossipMessage, Member};
 
 /// How long this node remembers that a peer was absent (unreachable for a long time, or removed
 /// from the cluster), after the peer returns. This node must also have known a peer for at least
@@ -107,8 +110,10 @@ pub struct Engine {
     /// as a node's own).
     claim_history: ClaimHistory,
     own_claims: OwnClaims,
-    tallies: BTreeMap<Dispute, Tally>,
+    polls: Polls,
     joining: Option<Joining>,
+    /// Whether the join may end only after a peer has responded.
+    needs_peer: bool,
     absence: AbsenceTracker,
     /// Whether any records were restored from the cache at startup.
     restored: bool,
@@ -131,6 +136,7 @@ pub struct Engine {
     /// The names of the nodes whose pods may have changed.
     pods_changed: BTreeSet<String>,
     name_state: NameState,
+    tenures: Tenures,
     presence: Presence,
     /// A gossip record that another agent instance has published under this node's name, and that
     /// this node has not refuted yet. If there are several such records, this field holds the one
@@ -172,8 +178,9 @@ impl Engine {
             acceptance: Acceptance::default(),
             claim_history: ClaimHistory::default(),
             own_claims: OwnClaims::default(),
-            tallies: BTreeMap::new(),
+            polls: Polls::default(),
             joining: None,
+            needs_peer: false,
             absence: AbsenceTracker::default(),
             restored: false,
             joined_at: now,
@@ -184,6 +191,7 @@ impl Engine {
             pods: None,
             pods_changed: BTreeSet::new(),
             name_state: NameState::Held,
+            tenures: Tenures::default(),
             presence: Presence::Member,
             rival: None,
             clock: 0,
@@ -244,12 +252,7 @@ impl Engine {
                 }
                 EngineTimer::CompareClaims { last } => self.compare_claims(last, now),
                 EngineTimer::Join => self.continue_joining(now),
-                EngineTimer::Testify(dispute) => self.testify(&dispute),
-                EngineTimer::EndTally(dispute) => self.end_tally(&dispute, now),
-                EngineTimer::Verdict(it) => {
-                    let (dispute, claims) = *it;
-                    self.apply_verdict(&dispute, &claims);
-                }
+                EngineTimer::ReviewClaims => self.review_claims(now),
                 EngineTimer::PollAbsence => {
                     let me = self.membership.me();
                     self.absence
@@ -280,6 +283,7 @@ impl Engine {
                     }
                     self.pull();
                     self.probe_random_unreachable();
+                    self.review_claims(now);
                     // Jitter keeps nodes that started together from pulling at the same time.
                     let wait = PULL_INTERVAL.mul_f64(self.rng.random_range(0.5..1.5));
                     self.timers.schedule(now + wait, EngineTimer::Pull);
@@ -370,7 +374,17 @@ impl Engine {
                     self.acceptance.note_rejection(from, why, now);
                 }
             }
-            GossipMessage::Backdated(dispute) => self.count_witness(from, &dispute, now),
+            GossipMessage::ClaimQuery { claim, nonce } => {
+                self.handle_claim_query(from, claim, nonce);
+            }
+            GossipMessage::ClaimBallot {
+                claim,
+                nonce,
+                ballot,
+            } => self.handle_ballot(from, &claim, nonce, ballot, now),
+            GossipMessage::Tenure { since, wants_reply } => {
+                self.handle_tenure(from, since, wants_reply);
+            }
             GossipMessage::WasAway(name) => self.handle_absence_query(from, &name, now),
             GossipMessage::Missed(how) => self.absence.record_vote(from, how),
             GossipMessage::RequestPieces(names) => {

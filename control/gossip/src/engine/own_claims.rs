@@ -36,10 +36,9 @@ pub(super) struct OwnClaims {
     /// Until an absence is detected, this is the time at which the node started. An absence is a
     /// long period of being unreachable, or a removal from the cluster.
     pub(super) absent_since: u64,
-    /// Whether the `forget` command removed this node from the cluster while this node was
-    /// unreachable. If so, this node checks its prefix claims against all overlapping claims of its
-    /// peers, including those that it already knew before the absence.
-    forgotten: bool,
+    /// The kind of the absence after which the claims are being checked. A forgotten node also
+    /// yields to the claims that it knew before.
+    absence: Option<AbsenceVote>,
     compared: BTreeSet<(String, ClaimKey, ClaimKey)>,
     /// The minimum timestamp to advertise for each of this node's prefix claims that has yielded to
     /// another node's claim. The older claim wins a conflict, so a claim yields by taking a later
@@ -108,7 +107,16 @@ impl OwnClaims {
             *self.pending.entry(*key).or_insert(false) &= kind != AbsenceVote::Forgotten;
         }
         self.absent_since = clock.saturating_sub(ABSENCE_WINDOW.as_secs());
-        self.forgotten = kind == AbsenceVote::Forgotten;
+        self.absence = Some(kind);
+    }
+
+    fn is_forgotten(&self) -> bool {
+        self.absence == Some(AbsenceVote::Forgotten)
+    }
+
+    /// Returns whether the claim `key` is new, and has not yet been compared with the peers' claims.
+    pub(super) fn is_unchecked(&self, key: ClaimKey) -> bool {
+        self.pending.get(&key) == Some(&true)
     }
 }
 
@@ -157,7 +165,7 @@ impl Engine {
         self.yield_pending_claims(now);
         if last {
             self.own_claims.pending.clear();
-            self.own_claims.forgotten = false;
+            self.own_claims.absence = None;
         }
     }
 
@@ -172,14 +180,23 @@ impl Engine {
             return;
         };
         let me = self.membership.me().name.clone();
+        let was_present = self.absence.was_present(now);
         let mut younger = BTreeMap::new();
         for (own, mut since) in claim_timestamps(&announcement) {
             let Some(new) = self.own_claims.pending.get(&own).copied() else {
                 continue;
             };
             for (name, other, (first, theirs)) in self.overlapping_claims(own) {
-                // If the clocks are plausible, the timestamps alone decide against a new claim.
-                if new && theirs.max(first) <= self.clock.saturating_add(MAX_SKEW_SECS) {
+                let claims = &self.own_claims;
+                let keeps_age = if new {
+                    // If the clocks are plausible, the timestamps alone decide.
+                    theirs.max(first) <= self.clock.saturating_add(MAX_SKEW_SECS)
+                        && !self.has_waited_for_peer()
+                } else {
+                    // A restart gives nothing away, unless the rival may be a replacement.
+                    claims.absence.is_none() && (was_present || first > claims.absent_since)
+                };
+                if keeps_age {
                     continue;
                 }
                 if self.own_claims.compared.insert((name.clone(), own, other))
@@ -200,7 +217,7 @@ impl Engine {
     pub(super) fn end_rivals_probation(&mut self) {
         let claims = &self.own_claims;
         let unsettled = (claims.pending.iter()).filter(|(key, is_new)| {
-            **is_new || claims.forgotten || claims.min_timestamps.contains_key(*key)
+            **is_new || claims.is_forgotten() || claims.min_timestamps.contains_key(*key)
         });
         let rivals = unsettled.flat_map(|(key, _)| self.overlapping_claims(*key));
         for (name, key, _) in rivals.collect::<Vec<_>>() {
@@ -248,7 +265,7 @@ impl Engine {
                     let old = seen
                         .first_seen
                         .is_some_and(|first| first < self.own_claims.absent_since);
-                    if self.own_claims.forgotten || !old {
+                    if self.own_claims.is_forgotten() || !old {
                         all.push((record.name.clone(), key, (seen.since, claim.since)));
                     }
                 }

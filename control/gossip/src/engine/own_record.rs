@@ -86,11 +86,6 @@ impl OwnRecord {
     }
 }
 
-/// Returns whether `member` keeps a name that it shares with `other`.
-fn is_senior(member: &Member, other: &Member) -> bool {
-    (member.incarnation, member.instance) < (other.incarnation, other.instance)
-}
-
 impl Engine {
     /// Publishes this node's addresses and prefixes, replacing those that it published last.
     ///
@@ -104,6 +99,7 @@ impl Engine {
         let (mut content, start) = (content, self.own.is_none());
         if start {
             self.own_claims.absent_since = self.clock;
+            self.start_tenure(content.gossip);
             self.start_joining(now);
         }
         let queued = self.own_claims.adjust(&mut content, start, self.clock);
@@ -370,20 +366,19 @@ impl Engine {
     }
 
     /// Returns whether this node may still have to give up its name, because a live member at
-    /// another address has the name and started earlier.
+    /// another address has the name and seems senior.
     pub(super) fn may_yield_name(&self) -> bool {
         let me = self.membership.me();
         let mut twins = self.liveness.members_named(&me.name).iter();
         self.name_state != NameState::Yielded
-            && twins.any(|it| it.address != me.address && is_senior(it, me))
+            && twins.any(|it| it.address != me.address && self.is_senior(it))
     }
 
     /// Resolves a conflict with a newer gossip record that another agent instance published under
     /// this node's name. This node either refutes the record or gives up the name.
     ///
     /// The record comes from another node, or from an earlier run whose incarnation this node has
-    /// lost. A live node wins. If both are live, the earlier start wins, and then the lower
-    /// instance number, so the conflict ends.
+    /// lost. A live node wins. If both are live, the [senior](super::tenure) one wins.
     pub(super) fn resolve_name_conflict(&mut self, now: Duration) {
         self.name_state = NameState::Held;
         let Some(rival) = self.rival.take() else {
@@ -392,9 +387,11 @@ impl Engine {
         let me = self.membership.me().clone();
         let mut twins = self.liveness.members_named(&me.name).iter();
         let twin = twins.find(|m| m.instance == rival.instance).cloned();
-        if let Some(to) = twin
-            && is_senior(&to, &me)
-        {
+        let awaits_tenure = twin.as_ref().is_some_and(|it| self.query_tenure(it));
+        if let Some(to) = twin.filter(|it| self.is_senior(it)) {
+            if awaits_tenure {
+                return self.schedule_refutation(rival, now);
+            }
             self.name_state = NameState::Yielded;
             self.liveness.mark_changed(&me.name);
             self.events.push(GossipEvent::Yielded { to });

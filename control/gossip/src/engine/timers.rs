@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use foca::Timer;
 
-use super::disputes::LateClaim;
-use crate::wire::{Dispute, Member};
+use crate::wire::Member;
 
 /// An action in the engine's timer queue.
 #[derive(Clone, Debug)]
@@ -19,12 +18,8 @@ pub(super) enum EngineTimer {
     Seek,
     /// Runs the next round of a starting node's synchronization.
     Join,
-    /// Notifies the parties of a dispute that this node is a witness.
-    Testify(Box<Dispute>),
-    /// Ends the count of a dispute's witnesses.
-    EndTally(Box<Dispute>),
-    /// Applies the outcome of a dispute on a witness.
-    Verdict(Box<(Dispute, Vec<LateClaim>)>),
+    /// Looks for conflicts between claims, after one has changed.
+    ReviewClaims,
     ResolveNameConflict,
     /// Retries the requests for records that have not arrived.
     RetryRequests,

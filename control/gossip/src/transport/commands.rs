@@ -29,6 +29,7 @@ impl Gossip {
                 let _ = reply.send(self.change_keys(&change));
             }
             GossipCommand::Announce(announcement, reply) => {
+                self.load_unchecked();
                 let now = self.now();
                 let _ = reply.send(self.engine.announce(announcement, now));
             }

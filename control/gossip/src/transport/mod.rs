@@ -107,6 +107,8 @@ pub struct Gossip {
     cache_path: PathBuf,
     state_dir: PathBuf,
     departure: Departure,
+    /// Whether this node has a prefix that it has not yet compared with its peers' prefixes.
+    is_unchecked: bool,
     /// The time of the next write of the record cache.
     persist_at: Instant,
     persist_task: Option<JoinHandle<()>>,
@@ -181,6 +183,7 @@ impl Gossip {
             cache_path,
             state_dir: options.state,
             departure,
+            is_unchecked: false,
             persist_at: Instant::now() + PERSIST_INTERVAL,
             persist_task: None,
             resolve_at: Instant::now(),
@@ -199,6 +202,7 @@ impl Gossip {
             key_mismatches: KeyMismatches::default(),
             yielded: None,
         };
+        gossip.load_unchecked();
         // Make the cached records visible before the task runs.
         gossip.publish();
         Ok(gossip)
@@ -308,6 +312,7 @@ impl Gossip {
             changed |= matches!(event, GossipEvent::Record(_));
             self.handle_event(event);
         }
+        self.track_unchecked();
         self.publish();
         if changed {
             self.persist_soon();

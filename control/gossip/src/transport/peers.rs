@@ -114,6 +114,13 @@ impl ConfiguredPeers {
         self.list.iter().any(|peer| !peer.addresses.contains(&own))
     }
 
+    /// Returns whether the node at `own` is one of the peers. Many hosts resolve their own name to
+    /// a loopback address.
+    pub(super) fn includes(&self, own: SocketAddr) -> bool {
+        let mut addresses = self.list.iter().flat_map(|it| &it.addresses);
+        addresses.any(|it| *it == own || it.ip().is_loopback())
+    }
+
     /// Returns whether any peer has no address.
     pub(super) fn has_unresolved(&self) -> bool {
         self.list.iter().any(|peer| peer.addresses.is_empty())

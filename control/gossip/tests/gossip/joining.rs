@@ -73,6 +73,27 @@ fn a_node_without_a_live_peer_stops_waiting() {
     assert!(net.run_until(secs(11), |net| !net.is_joining(0)));
 }
 
+/// The node's claim is the older one, but the node cannot have used it.
+#[test]
+fn a_node_that_needs_a_peer_waits_and_then_yields() {
+    for seed in 0..seeds(20) {
+        let mut net = SimNetwork::new(2, seed, Faults::default());
+        net.sides[1] = 1;
+        net.claim(1, PREFIX);
+        net.start(1, 0);
+        net.engine(1).set_needs_peer(true);
+        net.run(secs(30));
+        net.claim(0, PREFIX);
+        net.start(0, 0);
+        assert!(!net.run_until(net.now + secs(300), |net| !net.is_joining(1)));
+        net.sides[1] = 0;
+        assert!(net.run_until(net.now + secs(4), |net| !net.is_joining(1)));
+        let of = [(0, PREFIX), (1, PREFIX)];
+        run_asserting_owner(&mut net, 60, &[1], &of, 0);
+        assert_owner(&net, &[0], &of, 0, "on the holder");
+    }
+}
+
 /// The observer's clock is at 1970. Its peer restarts with its own key, and then with a new one.
 #[test]
 fn a_slow_clock_rejects_no_restarted_peer() {

@@ -91,6 +91,46 @@ fn a_clone_gets_the_name_only_if_the_original_has_stopped() {
     }
 }
 
+/// The clone starts while the original is down. An original without a cache has been away for a day.
+#[test]
+fn the_original_gets_its_name_back_from_a_clone() {
+    for seed in 0..seeds(SEEDS) {
+        for (original, clone, has_cache) in [(2, 3, true), (3, 2, true), (2, 3, false)] {
+            let mut net = with_shared_ca(4, seed);
+            for node in [0, 1, original] {
+                start(&mut net, node);
+            }
+            net.run(secs(10));
+            net.kill(original);
+            net.copy_state(original, clone);
+            start(&mut net, clone);
+            net.run(secs(100));
+            assert!(has_name(&net, clone), "{seed}");
+            if !has_cache {
+                net.lose_records(original);
+            }
+            net.faults.loss = 20;
+            start(&mut net, original);
+            let owner = if has_cache { original } else { clone };
+            assert!(
+                net.run_until(net.now + secs(30), |net| has_name(net, owner)),
+                "{seed}"
+            );
+            net.run(secs(30));
+            net.faults.loss = 0;
+            for node in [original, clone, original] {
+                net.kill(node);
+                start(&mut net, node);
+                let was_taken = net.run_until(net.now + secs(30), |net| !has_name(net, owner));
+                assert!(
+                    !was_taken && net.agree(),
+                    "seed {seed}, after the start of node {node}"
+                );
+            }
+        }
+    }
+}
+
 #[test]
 fn a_reinstalled_machine_gets_its_name_back() {
     for seed in 0..seeds(SEEDS) {

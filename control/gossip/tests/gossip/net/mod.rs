@@ -70,7 +70,7 @@ pub struct SimNetwork {
     pub detection: SwimTimings,
     /// The partition of each node. Nodes in different partitions cannot reach each other.
     pub sides: Vec<u8>,
-    /// A lying node, which does not yield to the witnesses of its backdated claims.
+    /// A lying node, which ignores the ballots on its backdated claims.
     pub ignores_disputes: Option<usize>,
     nodes: Vec<SimNode>,
     wakes: BTreeSet<(Duration, usize)>,
@@ -116,11 +116,11 @@ pub fn content(node: usize, at: SocketAddr, change: u8) -> Announcement {
     }
 }
 
-fn is_dispute(datagram: &[u8]) -> bool {
+fn is_ballot(datagram: &[u8]) -> bool {
     let mut cipher = DatagramCipher::new(KeyRing::new("simulated", &[[1; 32]]), [0; 16]);
     let mut datagram = datagram.to_vec();
     let message = (cipher.decrypt(&mut datagram)).and_then(|(_, it)| GossipMessage::from_bytes(it));
-    matches!(message, Ok(GossipMessage::Backdated(_)))
+    matches!(message, Ok(GossipMessage::ClaimBallot { .. }))
 }
 
 impl SimNetwork {
@@ -384,6 +384,13 @@ impl SimNetwork {
         self.flush(node);
     }
 
+    /// Gives the stopped node `to` the name, key and stored state of the stopped node `from`.
+    pub fn copy_state(&mut self, from: usize, to: usize) {
+        self.nodes[to].name = self.nodes[from].name.clone();
+        self.nodes[to].cache = self.nodes[from].cache.clone();
+        self.nodes[to].incarnation = self.nodes[from].incarnation;
+    }
+
     /// Deletes a stopped node's record cache.
     pub fn lose_records(&mut self, node: usize) {
         self.nodes[node].cache = None;
@@ -523,7 +530,7 @@ impl SimNetwork {
                 self.flush(node);
             } else {
                 let (_, (from, to, mut bytes)) = self.in_flight.pop_first().expect("one");
-                let is_ignored = self.ignores_disputes == Some(to) && is_dispute(&bytes);
+                let is_ignored = self.ignores_disputes == Some(to) && is_ballot(&bytes);
                 if self.sides[from] != self.sides[to] || is_ignored {
                     continue;
                 }
