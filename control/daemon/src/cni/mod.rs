@@ -197,7 +197,8 @@ impl CniHandler {
         if timeout(JOIN_TIMEOUT, joined).await.is_ok() {
             return Ok(());
         }
-        let text = "this node is still waiting for the other nodes' prefixes";
+        let text = "this node is still waiting for the other nodes' prefixes, because no gossip peer \
+             responds; if it is the first node, add its own address to `peers` in [gossip]";
         Err(CniError::new(code::TRY_AGAIN_LATER, text))
     }
 
