@@ -134,6 +134,7 @@ pub(crate) fn build_announcement(
         .collect();
     let since = update_claim_timestamps(&gossip.state, &config.node.name, &wanted)?;
     let mut networks = network_parts(config, &since);
+    networks.extend(key.map(wireguard_key::encode));
     // With an API server, the Node's annotation decides the default network's MACs.
     let gossiped = networks.get_mut(usize::from(config.has_api_servers())..);
     let me = &config.node.name;
@@ -144,7 +145,6 @@ pub(crate) fn build_announcement(
         gossiped.unwrap_or_default(),
         peers.as_deref(),
     );
-    networks.extend(key.map(wireguard_key::encode));
     Ok(Some(Announcement {
         gossip: SocketAddr::new(first, gossip.port),
         networks,
