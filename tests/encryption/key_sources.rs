@@ -1,7 +1,10 @@
-//! Checks which key counts if a node's annotation and its gossip disagree.
+//! Checks which key counts if a node's annotation and its gossip disagree, and who keeps a shared
+//! key.
+
+use std::fs;
 
 use super::rig::{fast_path, install_key, key, table};
-use crate::common::{AgentSetup, CLUSTER, Testbed, VtepAnnotation, wait_for};
+use crate::common::{AgentSetup, CLUSTER, TestAgent, Testbed, VtepAnnotation, wait_for};
 
 #[test]
 fn gossip_cannot_replace_the_key_in_an_annotation() {
@@ -34,4 +37,97 @@ fn gossip_cannot_replace_the_key_in_an_annotation() {
     await_key(2);
     bed.manifest("other.yaml", &other.replace("\"mac\"", &field));
     await_key(9);
+}
+
+/// Returns the names of the nodes for which `agent` uses key N.
+fn holders(agent: &TestAgent, n: u8) -> Vec<String> {
+    let wanted = Some(key(n).public_key().to_string());
+    let mut peers = agent.peers().peers;
+    peers.retain(|it| {
+        it.encryption
+            .as_ref()
+            .is_some_and(|it| it.public_key == wanted)
+    });
+    peers.into_iter().map(|it| it.node).collect()
+}
+
+/// The observer starts last, so it has no memory of either key.
+#[test]
+fn a_copied_key_takes_nothing_by_gossip() {
+    for (copier, holder) in [(1, 2), (2, 1)] {
+        let mut bed = Testbed::new();
+        let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+        let start = |n: u8| {
+            install_key(&bed, n);
+            let setup = AgentSetup {
+                more: &(bed.gossip(holder, CLUSTER) + &table(&bed, "")),
+                ..fast_path()
+            };
+            bed.agent_with(&nodes[usize::from(n) - 1], &[], &[], &setup)
+        };
+        let mut agents = [1, 2].map(start);
+        let agent = &mut agents[usize::from(copier) - 1];
+        agent.await_routes(&[holder]);
+        let file = |n| (bed.directory.path()).join(format!("{}.wireguard", bed.node_name(n)));
+        fs::copy(file(holder), file(copier)).expect("copied");
+        agent.stop();
+        agent.start();
+        wait_for("the copier to report the conflict", || {
+            agent.problems_text().contains("the same key as this node")
+        });
+        let mut observer = start(3);
+        for restarts in [false, true] {
+            if restarts {
+                observer.stop();
+                observer.start();
+            }
+            observer.await_routes(&[1, 2]);
+            wait_for("the key to stay with its holder", || {
+                holders(&observer, holder) == [bed.node_name(holder)]
+            });
+            let problems = observer.problems_text();
+            assert!(!problems.contains("the same key"), "{problems}");
+        }
+    }
+}
+
+#[test]
+fn a_key_copied_into_an_annotation_takes_nothing_after_a_restart() {
+    for (copier, holder) in [(2, 3), (3, 2)] {
+        let mut bed = Testbed::new();
+        let node = bed.node(1, 1);
+        let annotate = |n: u8, number: u8| {
+            let field = format!("\"wireguard_key\":\"{}\",\"mac\"", key(number).public_key());
+            let object = bed.dual_stack_node(n, VtepAnnotation::Viaduct);
+            bed.manifest(&format!("{n}.yaml"), &object.replace("\"mac\"", &field));
+        };
+        for n in 1..=3 {
+            annotate(n, n);
+        }
+        install_key(&bed, 1);
+        let kubernetes = format!(
+            "[kubernetes]\nmanifests = '{}'\n",
+            bed.manifests().display()
+        );
+        let setup = AgentSetup {
+            more: &(kubernetes + &table(&bed, "")),
+            ..fast_path()
+        };
+        let mut observer = bed.agent_with(&node, &[], &[], &setup);
+        let name = bed.node_name(holder);
+        wait_for("the holder's key", || {
+            !holders(&observer, holder).is_empty()
+        });
+        annotate(copier, holder);
+        for restarts in [false, true] {
+            if restarts {
+                observer.stop();
+                observer.start();
+            }
+            wait_for("the copy to be refused", || {
+                (observer.problems_text()).contains(&format!("the same key as {name}"))
+            });
+            assert_eq!(holders(&observer, holder), [&*name]);
+        }
+    }
 }

@@ -10,6 +10,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::libc::ARPHRD_ETHER;
 use tokio::sync::Notify;
 use viaduct_config::{Config, EncryptionConfig, EncryptionEngine, EncryptionMode};
+use viaduct_kubernetes::RefusalFile;
 use viaduct_netlink::LinkInfo;
 use viaduct_router::{EncryptionSteering, KernelWireguard, SteeringOptions, SteeringTable, Tap};
 use viaduct_wireguard::{
@@ -37,6 +38,8 @@ pub(super) struct Datapath {
     pub(super) kernel: Option<KernelDevice>,
     pub(super) plan: Plan,
     pub(super) sessions: BTreeMap<PublicKey, SessionStatus>,
+    /// The file `NODE.refused-keys`.
+    refused_keys: RefusalFile,
     notices: Notices,
     notice_sender: NoticeSender,
     /// The ifindex of the device that encrypts, for each worker.
@@ -111,6 +114,7 @@ impl Datapath {
         } else {
             devices.extend(kernel_index);
         }
+        let refused_keys = format!("{}.refused-keys", config.node.name);
         Ok(Self {
             config: encryption.clone(),
             public_key,
@@ -119,6 +123,7 @@ impl Datapath {
             kernel,
             plan: Plan::default(),
             sessions: BTreeMap::new(),
+            refused_keys: RefusalFile::open(encryption.state.join(refused_keys)),
             notices: Notices::new(),
             notice_sender: NoticeSender::default(),
             devices,
@@ -145,7 +150,13 @@ impl Datapath {
 
     /// Applies a new plan to the workers and to the maps. The kernel's device follows in `sync_kernel`.
     pub(super) fn update(&mut self, inputs: &PlanInputs) {
-        let plan = self.plan.next(inputs, &self.notices, self.public_key);
+        let plan = self
+            .plan
+            .next(inputs, &self.notices, self.public_key, &self.refused_keys);
+        // A starting agent may not know the nodes yet.
+        if !plan.nodes.is_empty() {
+            self.refused_keys.replace(plan.copied_keys.clone());
+        }
         if plan == self.plan {
             return;
         }

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use viaduct_config::{Config, EncryptionConfig};
 use viaduct_gossip::{Exclusion, GossipNodes};
 use viaduct_ir::{Frontend, Protocol, Services, changes};
+use viaduct_kubernetes::RefusalFile;
 use viaduct_model::{Cluster, HostPort};
 use viaduct_reconciler::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
 use viaduct_reconciler::{PortOptions, RouteOptions};
@@ -186,13 +187,22 @@ pub(super) struct Plan {
     pub(super) noticed_host_ports: Ports,
     /// This node's hostPorts that exceed the limits of an advertisement.
     pub(super) unknown_host_ports: Vec<u16>,
+    /// `NAME KEY` for each node that advertises another node's key.
+    pub(super) copied_keys: BTreeSet<String>,
     /// Whether this node is a clone. Its handshakes would replace the original's sessions.
     is_clone: bool,
 }
 
 impl Plan {
-    /// Derives the plan that follows this one. `own_key` is this node's public key.
-    pub(super) fn next(&self, inputs: &PlanInputs, notices: &Notices, own_key: PublicKey) -> Self {
+    /// Derives the plan that follows this one. `own_key` is this node's public key, and `refused`
+    /// has the [`copied_keys`](Self::copied_keys) of the last plan, also after a restart.
+    pub(super) fn next(
+        &self,
+        inputs: &PlanInputs,
+        notices: &Notices,
+        own_key: PublicKey,
+        refused: &RefusalFile,
+    ) -> Self {
         let (config, wanted) = (inputs.desired.config(), &inputs.merged.wanted);
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
@@ -218,7 +228,7 @@ impl Plan {
                 key.map_or_else(|| inputs.advertised_key(origin), Ok),
             );
         }
-        plan.reject_shared_keys(self, own_key, |name| {
+        plan.reject_shared_keys(self, refused, own_key, |name| {
             let node = inputs.cluster.as_ref().and_then(|it| it.nodes.get(name));
             let peer = inputs.gossip.as_ref().and_then(|it| it.get(name));
             (
@@ -374,10 +384,12 @@ impl Plan {
     }
 
     /// Leaves each key to one node, because WireGuard identifies a peer by its key. The node that
-    /// had the key in the plan `before` keeps it, or else the one with the lowest `seniority`.
+    /// had the key in the plan `before` keeps it, or else one that was not `refused`, or else the one
+    /// with the lowest `seniority`.
     fn reject_shared_keys<T: Ord>(
         &mut self,
         before: &Self,
+        refused: &RefusalFile,
         own_key: PublicKey,
         seniority: impl Fn(&str) -> T,
     ) {
@@ -385,13 +397,16 @@ impl Plan {
         let mut nodes: Vec<_> = self.nodes.iter_mut().collect();
         nodes.sort_by_cached_key(|(name, it)| {
             let is_new = before.nodes.get(*name).is_none_or(|old| old.key != it.key);
-            (is_new, seniority(name))
+            let was_refused =
+                (it.key.as_ref()).is_ok_and(|key| refused.contains(&format!("{name} {key}")));
+            (is_new, was_refused, seniority(name))
         });
         for (name, node) in nodes {
             let Ok(key) = node.key else { continue };
             let owner = owners.entry(key).or_insert_with(|| name.clone());
             if owner != name {
                 node.key = Err(format!("it has the same key as {owner}"));
+                self.copied_keys.insert(format!("{name} {key}"));
             }
         }
     }
@@ -469,6 +484,7 @@ mod tests {
         let mut next = plan(&[("a", 2), ("b", 2), ("c", 9), ("d", 4)]);
         next.reject_shared_keys(
             &plan(&[("a", 1), ("b", 2)]),
+            &RefusalFile::default(),
             PublicKey([9; 32]),
             str::to_owned,
         );
@@ -489,7 +505,12 @@ mod tests {
     fn the_older_node_keeps_a_shared_key_after_a_restart() {
         for older in ["a", "b"] {
             let mut first = plan(&[("a", 2), ("b", 2)]);
-            first.reject_shared_keys(&Plan::default(), PublicKey([9; 32]), |it| it != older);
+            first.reject_shared_keys(
+                &Plan::default(),
+                &RefusalFile::default(),
+                PublicKey([9; 32]),
+                |it| it != older,
+            );
             let holders = first.nodes.iter().filter(|(_, it)| it.key.is_ok());
             assert_eq!(holders.map(|it| it.0).collect::<Vec<_>>(), [older]);
         }

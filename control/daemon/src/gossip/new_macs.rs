@@ -1,4 +1,4 @@
-//! Keeps a node that changes its VTEP MAC from taking another node's.
+//! Keeps a node that changes its VTEP MAC or WireGuard key from taking another node's.
 //!
 //! Peers leave a shared MAC to the older node, because a record does not show the age of a MAC. Only
 //! the node itself knows that its MAC is new, from the file `NODE.macs`. It announces a placeholder
@@ -9,9 +9,12 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
+use viaduct_config::WIREGUARD_KEY_VNI;
 use viaduct_encap::MacAddr;
 use viaduct_gossip::{GossipNodes, NameHash, NetworkPart, NodeRecord};
 use viaduct_mounts::state_files;
+
+use super::wireguard_key;
 
 /// The file's first line. Each further line has a VNI, and its MACs for IPv4 and IPv6.
 const HEADER: &str = "viaduct macs 1\n";
@@ -61,6 +64,9 @@ pub(super) fn hold_back(
             if MacAddr(*mac).to_string() != last && peers.is_none_or(is_taken) {
                 *mac = placeholder(me);
             }
+        }
+        if vni == WIREGUARD_KEY_VNI && network.mac == placeholder(me) {
+            wireguard_key::withhold(network);
         }
         let _ = writeln!(
             after,

@@ -3,6 +3,9 @@
 //! The key is the name in the only delegation of a placeholder network, in lower-case Base32. Nodes
 //! ignore networks that they do not have, so every release accepts and relays such a record.
 //!
+//! The network's MAC is the start of the key, so that a copied key is [held back](super::new_macs)
+//! like a copied MAC.
+//!
 //! Each moved IPv6 address of that network is the text of a range of hostPorts, padded with spaces.
 
 use std::net::IpAddr;
@@ -20,18 +23,31 @@ pub(crate) fn encode(Advertisement { key, host_ports }: Advertisement) -> Networ
         let bytes = <[u8; 16]>::try_from(format!("{text:16}").as_bytes()).ok()?;
         Some(IpNet::from(IpAddr::from(bytes)))
     });
+    let mut mac = [0x02; 6];
+    mac[1..].copy_from_slice(&key.0[..5]);
     NetworkPart {
         vni: WIREGUARD_KEY_VNI,
         port: 0,
-        mac: [0; 6],
+        mac,
         mac6: [0; 6],
         prefixes: Vec::new(),
         moved: ranges.collect(),
-        delegated: vec![Delegation {
-            prefix: IpNet::default(),
-            to: BASE32_NOPAD.encode(&key.0).to_ascii_lowercase(),
-        }],
+        delegated: vec![delegation(key)],
     }
+}
+
+fn delegation(key: PublicKey) -> Delegation {
+    Delegation {
+        prefix: IpNet::default(),
+        to: BASE32_NOPAD.encode(&key.0).to_ascii_lowercase(),
+    }
+}
+
+/// Replaces the key in `network` with one that repeats its MAC, and whose private key is unknown.
+/// Without a key, peers might send plaintext.
+pub(super) fn withhold(network: &mut NetworkPart) {
+    let key = PublicKey(std::array::from_fn(|at| network.mac[at % 6]));
+    network.delegated = vec![delegation(key)];
 }
 
 /// Finds the key among the networks of a node's record.
