@@ -8,4 +8,5 @@ mod leaving;
 mod membership;
 mod misconfigured_nodes;
 mod route_hijacking;
+mod second_claimants;
 mod trust;
