@@ -164,7 +164,12 @@ impl CompatAgent {
         let recorded = stored_part(recorded.clone());
         loop {
             let reply = stored_part(self.query(words));
-            let losses = losses(words, &recorded, &reply, &["problems", "missing_rule"]);
+            let losses = losses(
+                words,
+                &recorded,
+                &reply,
+                &["problems", "missing_rule", "outdated"],
+            );
             if losses.is_empty() {
                 return;
             }

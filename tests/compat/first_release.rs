@@ -97,7 +97,7 @@ fn example_configurations_keep_their_meaning() {
         let config = load(file.path());
         assert_eq!(config.node.name, format!("demo-{letter}"));
         let gossip = config.gossip.expect("[gossip]");
-        assert_eq!((gossip.port, gossip.port_is_default), (7950, true));
+        assert_eq!(gossip.port, 7950);
         assert_eq!(gossip.peers[0].1, 7946);
     }
 
@@ -110,7 +110,7 @@ fn example_configurations_keep_their_meaning() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, lines.collect::<Vec<_>>().join("\n")).expect("written");
     let gossip = load(file.path()).gossip.expect("[gossip]");
-    assert_eq!((gossip.port, gossip.port_is_default), (7946, false));
+    assert_eq!(gossip.port, 7946);
 }
 
 #[test]

@@ -40,7 +40,7 @@ pub(super) fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
 pub(super) fn report(arguments: &[&str]) -> MigrationReport {
     let (code, json, errors) = run(&[arguments, &["-o", "json"]].concat());
     let report: MigrationReport = serde_json::from_str(&json).expect(&errors);
-    assert_eq!(code, Some(i32::from(!report.good)), "{errors}");
+    assert_eq!(code, Some(i32::from(!report.ok)), "{errors}");
     report
 }
 
@@ -88,7 +88,7 @@ fn assert_expectations(report: &MigrationReport) {
         wrong.is_empty() && actual.is_empty(),
         "{wrong:#?} {actual:#?}"
     );
-    assert!(!report.good && report.unread.is_empty(), "{report:#?}");
+    assert!(!report.ok && report.unread.is_empty(), "{report:#?}");
     assert!(report.objects[0].kind.ends_with("Policy"), "policies first");
 }
 
@@ -229,7 +229,7 @@ fn the_exit_code_is_0_only_after_a_complete_check() {
     let verdicts = || {
         let report = report(&[path]);
         let verdicts: Vec<_> = report.objects.iter().map(|it| it.verdict).collect();
-        (report.good, verdicts, report.unread.len())
+        (report.ok, verdicts, report.unread.len())
     };
     assert_eq!(verdicts(), (true, vec![Verdict::Works], 0));
     write(

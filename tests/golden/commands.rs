@@ -87,7 +87,6 @@ pub(super) const CASES: &[Case] = &[
         .expecting(&[".rejected[].fix"])
         .untyped(&[
             ".configured[].error",
-            ".outdated[]",
             ".peers[].encryption.handshake_age_s",
             ".yielded_to",
         ]),

@@ -158,7 +158,7 @@ fn nodes_with_shared_ca_discover_and_trust_each_other() {
     wait_for("its record to be rejected", || {
         let peers = first.peers();
         let problems = peers.problems.iter().map(|it| &it.text);
-        let mut texts = problems.chain(peers.meanings.values());
+        let mut texts = problems.chain(peers.descriptions.values());
         texts.any(|it| it.contains("not signed by the cluster's CA"))
     });
     first.await_routes(&[2, 3]);

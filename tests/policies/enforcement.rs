@@ -103,7 +103,7 @@ fn isolated_pod_is_reachable_only_from_its_host() {
         .find(|it| it.verdict == DropVerdict::Policy && it.reason == "ingress");
     let denied = denied.unwrap_or_else(|| panic!("{drops:?}"));
     assert_eq!(denied.pod.as_deref(), Some("shop/veth-db"));
-    let meaning = &denied.meaning;
+    let meaning = &denied.description;
     assert!(meaning.contains("(shop/one)"), "{meaning}");
     for host in ["192.0.2.1", "fd00:99::1"] {
         assert!(
@@ -227,7 +227,11 @@ fn audit_mode_counts_but_denies_nothing() {
         let row = drops
             .iter()
             .find(|it| it.verdict == DropVerdict::Audit && it.reason == reason)?;
-        assert!(row.meaning.contains("(shop/one)"), "{}", row.meaning);
+        assert!(
+            row.description.contains("(shop/one)"),
+            "{}",
+            row.description
+        );
         Some(row.packets)
     };
     audited("true");

@@ -97,7 +97,7 @@ fn check_migration(options: &MigrationOptions, format: FormatArgs) -> anyhow::Re
         report.unread.is_empty(),
         "{source}: the check is incomplete"
     );
-    ensure!(report.good, "{source}: some objects would be refused");
+    ensure!(report.ok, "{source}: some objects would be refused");
     Ok(())
 }
 

@@ -113,7 +113,7 @@ pub(crate) fn cluster_drops_text(report: &ClusterReport<ClusterDrops>) -> String
             ("PACKETS", |row| cell(row.packets)),
             ("VERDICT", |row| cell(row.first.verdict)),
             ("REASON", |row| cell(&row.first.reason)),
-            ("MEANING", |row| cell(&row.first.meaning)),
+            ("MEANING", |row| cell(&row.first.description)),
         ],
     )
 }

@@ -17,7 +17,7 @@ pub(crate) fn drops_text(reply: &Drops) -> String {
             ("PACKETS", |row| cell(row.packets)),
             ("VERDICT", |row| cell(row.verdict)),
             ("REASON", |row| cell(&row.reason)),
-            ("MEANING", |row| cell(&row.meaning)),
+            ("MEANING", |row| cell(&row.description)),
         ],
     )
 }

@@ -52,7 +52,7 @@ pub(crate) fn peers_text(reply: &Peers) -> String {
             continue;
         }
         let rows: Vec<_> = (counts.iter())
-            .map(|(reason, count)| (*count, reason, reply.meanings.get(reason)))
+            .map(|(reason, count)| (*count, reason, reply.descriptions.get(reason)))
             .collect();
         let _ = writeln!(text, "\n{kind} rejected since the agent started:");
         text += &table(
@@ -88,14 +88,14 @@ mod tests {
 
     #[test]
     fn rejected_datagrams_and_records_are_listed_by_reason() {
-        let meanings = [
+        let descriptions = [
             ("forged", "It was changed on its way."),
             ("no-certificate", "It has no certificate."),
         ];
         let reply = Peers {
             rejected_datagrams: [("forged".to_owned(), 2)].into(),
             rejected_records: [("no-certificate".to_owned(), 41)].into(),
-            meanings: meanings
+            descriptions: descriptions
                 .map(|(reason, text)| (reason.to_owned(), text.to_owned()))
                 .into(),
             ..Peers::default()

@@ -23,8 +23,6 @@ pub struct GossipConfig {
     pub peers: Vec<(String, u16)>,
     /// The UDP port to listen on. Never 0.
     pub port: u16,
-    /// Whether the configuration file omits the `port` key, so that the default port is used.
-    pub port_is_default: bool,
     /// The absolute path of the directory that stores this node's private key and SWIM incarnation
     /// number. The directory must survive a reboot.
     pub state: PathBuf,

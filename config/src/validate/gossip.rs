@@ -69,7 +69,6 @@ pub(super) fn gossip(
         key_file: absolute_path(raw.key_file.as_ref(), PathBuf::from("/"), problems),
         peers: found,
         port: port.unwrap_or(DEFAULT_GOSSIP_PORT),
-        port_is_default: port.is_none(),
         state,
     })
 }

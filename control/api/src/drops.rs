@@ -29,8 +29,7 @@ pub struct DropRow {
     /// The number of packets.
     pub packets: u64,
     /// A one-sentence description of the reason.
-    #[serde(rename = "description")]
-    pub meaning: String,
+    pub description: String,
     /// The network policies that deny the packets. `None` unless the verdict is `policy` or
     /// `audit`.
     #[serde(flatten)]

@@ -244,16 +244,16 @@ pub struct ServiceDecision {
 
 /// The mechanism that replaces a Service's address with a backend's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum LbMechanism {
     /// Socket load balancing, when the client connects.
-    #[serde(rename = "socket")]
     Socket,
     /// Per-packet DNAT in the kernel.
     #[serde(rename = "kernel")]
     Dnat,
     /// A mechanism that this version does not know.
     #[default]
-    #[serde(other, rename = "unknown")]
+    #[serde(other)]
     Unknown,
 }
 

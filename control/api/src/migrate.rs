@@ -12,8 +12,7 @@ pub struct MigrationReport {
     /// The path that was read, or the URL of the API server.
     pub source: String,
     /// Whether everything was read and nothing is refused.
-    #[serde(rename = "ok")]
-    pub good: bool,
+    pub ok: bool,
     /// The objects, with the worst verdict first.
     pub objects: Vec<ObjectVerdict>,
     /// The files, documents and kinds that could not be read, each with the reason.

@@ -29,11 +29,7 @@ pub struct Peers {
     /// The number of gossip records rejected since the agent started, by reason.
     pub rejected_records: BTreeMap<String, u64>,
     /// A one-sentence description of each reason in `rejected_datagrams` and `rejected_records`.
-    #[serde(rename = "descriptions")]
-    pub meanings: BTreeMap<String, String>,
-    /// The nodes that speak gossip protocol version 1. `None` if this node does not use gossip.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub outdated: Option<Vec<OutdatedPeer>>,
+    pub descriptions: BTreeMap<String, String>,
     /// The gossip address of another node that has the same name as this node. It is set only if
     /// this node has stopped announcing itself because of that name conflict.
     pub yielded_to: Option<String>,
@@ -190,16 +186,6 @@ pub struct ConfiguredPeer {
     pub probed_for_s: u64,
     /// The last DNS or send error, if any.
     pub error: Option<String>,
-}
-
-/// A node that must be upgraded before it can exchange gossip records with this node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct OutdatedPeer {
-    /// The node's name, if known.
-    pub node: Option<String>,
-    /// The node's gossip address and port.
-    pub address: String,
 }
 
 #[cfg(test)]

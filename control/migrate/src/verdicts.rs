@@ -211,7 +211,7 @@ impl Verdicts {
         });
         let is_refused = objects.iter().any(|it| it.verdict == Verdict::Refused);
         MigrationReport {
-            good: !is_refused && self.report.unread.is_empty(),
+            ok: !is_refused && self.report.unread.is_empty(),
             objects,
             values: super::values::yaml(&self.values),
             ..self.report

@@ -54,7 +54,7 @@ impl StateSnapshot {
         );
         let cluster = self.policy_cluster.as_ref().context(
             "network policies are not enforced on this node: its configuration has neither \
-             `policies = true` nor `services = true` in [kubernetes]",
+             `policies = true` nor `services = true` in [kubernetes] (chart value policies.enabled)",
         )?;
         let config = self.desired.config();
         Ok(PolicyView::of_node(config, &self.merged, cluster))

@@ -316,7 +316,7 @@ fn row(
         verdict,
         reason: reason.to_owned(),
         packets,
-        meaning: meaning.to_owned(),
+        description: meaning.to_owned(),
         denied_by: None,
     }
 }

@@ -62,9 +62,9 @@ pub(crate) fn peers(
     let mut peers: Vec<Peer> = status.nodes.values().map(|node| peer(node)).collect();
     peers.sort_by(|a, b| a.node.cmp(&b.node));
     let problems = problems(status, has_configured_peers);
-    let mut meanings = BTreeMap::new();
+    let mut descriptions = BTreeMap::new();
     let mut count_entry = |label: &str, reason: String, count: u64| {
-        meanings.insert(label.to_owned(), sentence(&reason));
+        descriptions.insert(label.to_owned(), sentence(&reason));
         (label.to_owned(), count)
     };
     let rejected_datagrams = (status.refused.iter())
@@ -81,8 +81,7 @@ pub(crate) fn peers(
         rejected: merged.refused.iter().map(rejection).collect(),
         rejected_datagrams,
         rejected_records,
-        meanings,
-        outdated: Some(Vec::new()),
+        descriptions,
         yielded_to: status.yielded.as_ref().map(|it| it.address.to_string()),
     }
 }

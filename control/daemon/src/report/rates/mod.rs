@@ -340,7 +340,7 @@ fn dropped(reply: &Drops) -> BTreeMap<String, DropTotals> {
             _ => continue,
         };
         let totals = all.entry(reason).or_default();
-        totals.meaning = escape::line(&row.meaning);
+        totals.meaning = escape::line(&row.description);
         let name = escape::line(row.pod.as_deref().unwrap_or(&row.port));
         *totals.ports.entry(name).or_default() += row.packets;
     }
