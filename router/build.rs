@@ -4,7 +4,7 @@ mod compile;
 
 fn main() {
     println!("cargo:rerun-if-changed=bpf");
-    compile::compile("bpf/hooks.bpf.c", "hooks.bpf.o");
+    compile::compile("bpf/forwarding.bpf.c", "forwarding.bpf.o");
     compile::compile("bpf/services/udp_flows.bpf.c", "udp_flows.bpf.o");
     compile::compile("bpf/services/reset_timeout.bpf.c", "reset_timeout.bpf.o");
     compile::compile("bpf/workers/memif_leases.bpf.c", "memif_leases.bpf.o");

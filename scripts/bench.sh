@@ -91,7 +91,7 @@ run_bench() {
     released) bench_released "${@:2}" ;;
     compare) compare "${@:2}" ;;
     pipeline) cargo_bench bench --bench pipeline --bench handoff ;;
-    ebpf | hooks) cargo_bench bench --bench hooks ;;
+    ebpf) cargo_bench bench --bench ebpf ;;
     publication) cargo_bench bench --bench "$1" ;;
     counts) counts "${@:2}" ;;
     failover) measure failover ;;

@@ -44,12 +44,12 @@ VARIANTS = {
         "services::service_datagrams::moving_a_udp_flow_needs_no_memory",
         "control/gossip/tests/gossip",
         "control/policy/src::compiler",
-        "tests/fuzz/tests/hooks",
+        "tests/fuzz/tests/ebpf",
     ],
     # Other attach modes: see `TestAttachMode` in tests/common.
-    "VIADUCT_TEST_HOOKS=af-xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6", "audit_shows"],
-    "VIADUCT_TEST_HOOKS=tc": CORE,
-    "VIADUCT_TEST_HOOKS=clsact": ["tc_programs", "failover", "kernel_fallback"],
+    "VIADUCT_TEST_MODE=af-xdp": [*CORE, "kernel_fallback", "networks", "interop", "outer_ipv6", "audit_shows"],
+    "VIADUCT_TEST_MODE=tc": CORE,
+    "VIADUCT_TEST_MODE=clsact": ["tc_programs", "failover", "kernel_fallback"],
 }
 # The tests that only `all` runs. Here and in EXCLUSIVE, an entry is the start of a name.
 SLOW_TESTS = (
@@ -147,8 +147,8 @@ KERNEL_FEATURES = {
     ("decapsulation to another IP family", "6.4"): (
         "tests/fuzz/src::policy_tests::fast_path_opens",
         "tests/fuzz/src::policy_tests::policies_beyond",
-        "tests/fuzz/tests/hooks::agentless_fast_path_matches",
-        "tests/fuzz/tests/hooks::fast_path_matches",
+        "tests/fuzz/tests/ebpf::agentless_fast_path_matches",
+        "tests/fuzz/tests/ebpf::fast_path_matches",
     ),
     ("VLAN tags in XDP", "6.8"): ("datapath::offloads::ingress_offloads_match",),
     ("tcx", "6.6"): (

@@ -8,12 +8,12 @@ use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use fixture::{HEADROOM, PORT, chunk, ipv6_frame, node, tunnel};
+use fixture::{HEADROOM, INTERFACE, chunk, ipv6_frame, node, tunnel};
 use ipnet::Ipv4Net;
 use viaduct_encap::checksum::{fold, pseudo_header, sum};
 use viaduct_encap::{IpPacket, ethernet};
 use viaduct_fib::{
-    FibPublisher, FibReader, FibUpdate, NetworkId, NextHop, NextHopState, PortId, TunnelId,
+    FibPublisher, FibReader, FibUpdate, InterfaceId, NetworkId, NextHop, NextHopState, TunnelId,
 };
 use viaduct_router::{
     DropReason, Frame, IngressSide, Pipeline, Prefetched, Tick, Verdict, WorkerState, forward,
@@ -84,7 +84,7 @@ pub(crate) struct Lane {
     ahead: Vec<Prefetched>,
     next: usize,
     len: usize,
-    from: PortId,
+    from: InterfaceId,
     expected: BatchOutcome,
 }
 
@@ -156,7 +156,7 @@ fn from_node(inner: &[u8]) -> Vec<u8> {
     let mut chunk = [&[0; HEADROOM], inner].concat();
     let mut frame = Frame::new(&mut chunk, HEADROOM, inner.len()).expect("inside");
     let state = &mut WorkerState::default();
-    forward(&reader.load(), state, &mut frame, PORT, Tick(0));
+    forward(&reader.load(), state, &mut frame, INTERFACE, Tick(0));
     frame.packet().to_vec()
 }
 
@@ -208,10 +208,10 @@ impl Case {
         }
     }
 
-    fn from(self) -> PortId {
+    fn from(self) -> InterfaceId {
         match self {
-            Self::Decapsulate | Self::DecapsulateIpv6 => PortId::UNDERLAY,
-            _ => PORT,
+            Self::Decapsulate | Self::DecapsulateIpv6 => InterfaceId::UNDERLAY,
+            _ => INTERFACE,
         }
     }
 
@@ -219,7 +219,7 @@ impl Case {
         match self {
             Self::Encapsulate | Self::EncapsulatePartial | Self::EncapsulateIpv6 => (BATCH, 0, 0),
             Self::Decapsulate | Self::DecapsulateIpv6 | Self::Local => {
-                (BATCH, BATCH * usize::from(PORT.0), 0)
+                (BATCH, BATCH * usize::from(INTERFACE.0), 0)
             }
             Self::Drop => (0, 0, BATCH),
         }
@@ -286,7 +286,7 @@ impl Lane {
     pub(crate) fn forward(&mut self) {
         let table = self.reader.load();
         let (ahead, area) = (&mut self.ahead, &mut self.area);
-        let sent = if self.from == PortId::UNDERLAY {
+        let sent = if self.from == InterfaceId::UNDERLAY {
             let pipeline = underlay_pipeline(&table, &mut self.state, Tick(0));
             forward_all(pipeline, area, self.len, ahead)
         } else {
@@ -324,17 +324,17 @@ fn forward_all<S: IngressSide>(
         let mut frame = Frame::new(chunk, START, len).expect("inside");
         *ahead = pipeline.prefetch(&mut frame);
     }
-    let (mut sent, mut ports, mut spoofed) = (0, 0, 0);
+    let (mut sent, mut interfaces, mut spoofed) = (0, 0, 0);
     for (chunk, ahead) in area.chunks_exact_mut(FRAME_SIZE).zip(ahead) {
         let mut frame = Frame::new(chunk, START, len).expect("inside");
         match pipeline.forward(&mut frame, *ahead) {
-            Verdict::Send(port) => {
+            Verdict::Send(interface) => {
                 sent += 1;
-                ports += usize::from(port.0);
+                interfaces += usize::from(interface.0);
             }
             Verdict::Drop(DropReason::SpoofedSource) => spoofed += 1,
             _ => {}
         }
     }
-    (sent, ports, spoofed)
+    (sent, interfaces, spoofed)
 }

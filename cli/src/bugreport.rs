@@ -107,7 +107,7 @@ impl<W: Write> BugreportArchive<W> {
     fn write_entries(&mut self, agent: &AgentClient, config_file: Option<&Path>) -> io::Result<()> {
         for (name, request) in [
             ("status", Request::Status),
-            ("ports", Request::Ports),
+            ("ports", Request::Interfaces),
             ("routes", Request::Routes(None)),
             ("drops", Request::Drops),
             ("peers", Request::Peers),

@@ -66,7 +66,8 @@ pub struct RouteEntry {
 #[serde(rename_all = "lowercase")]
 pub enum ConfigEntry {
     /// A pod on this node.
-    Port(PodEntry),
+    #[serde(rename = "port")]
+    Pod(PodEntry),
     /// A static route to another node.
     Route(RouteEntry),
 }
@@ -87,7 +88,7 @@ impl ConfigEntry {
     /// prefix.
     pub fn key(&self) -> Option<&str> {
         match self {
-            Self::Port(pod) => pod.name.as_deref().or(pod.interface.as_deref()),
+            Self::Pod(pod) => pod.name.as_deref().or(pod.interface.as_deref()),
             Self::Route(route) => route.prefixes.as_ref()?.first().map(String::as_str),
         }
     }
@@ -182,7 +183,7 @@ impl Config {
         let source = SourceFile::new(Path::new(""), b"");
         let mut problems = ErrorCollector::for_command(&source, &self.file);
         match entry {
-            ConfigEntry::Port(pod) => {
+            ConfigEntry::Pod(pod) => {
                 let raw = Spanned::new(0..0, pod.to_raw());
                 let pod = validate::added_pod(&raw, self, &mut problems);
                 problems.into_messages().map_err(EntryError)?;
@@ -228,7 +229,7 @@ mod tests {
     }
 
     fn pod(interface: &str, address: &str) -> ConfigEntry {
-        ConfigEntry::Port(PodEntry {
+        ConfigEntry::Pod(PodEntry {
             interface: Some(interface.to_owned()),
             addresses: Some(vec![address.to_owned()]),
             ..PodEntry::default()
@@ -280,7 +281,7 @@ mod tests {
         };
         let empty = Endpoint::default();
         for (endpoint, errors) in [(valid, 0), (invalid, 12), (not_moved, 1), (empty, 3)] {
-            let stored = ConfigEntry::Port(PodEntry::from_endpoint(&endpoint, Some("default")));
+            let stored = ConfigEntry::Pod(PodEntry::from_endpoint(&endpoint, Some("default")));
             let (mut typed, mut parsed) = (config(), config());
             let result = typed.add_endpoint(endpoint);
             assert_eq!(result, parsed.add(&stored));
@@ -312,7 +313,7 @@ mod tests {
                 "interface \"veth-api\" is already used by a command; change or remove one of the two",
             ),
             (
-                ConfigEntry::Port(PodEntry::default()),
+                ConfigEntry::Pod(PodEntry::default()),
                 "`interface` is missing here; add it, like interface = \"veth-web\"\n\
                  `addresses` is missing here; add it, like addresses = [\"10.244.1.2\"]",
             ),

@@ -108,11 +108,11 @@ fn defaults_and_line_numbers() {
     );
     assert_eq!((config.workers.count, &config.workers.cpus), (1, &None));
     assert_eq!(
-        (config.workers.polling, config.workers.max_ports),
+        (config.workers.polling, config.workers.max_pods),
         (PollingMode::Adaptive, 110)
     );
     assert_eq!(config.workers.heartbeat_timeout, Duration::from_millis(500));
-    assert_eq!(config.workers.gather, Duration::from_micros(25));
+    assert_eq!(config.workers.batch_delay, Duration::from_micros(25));
     assert_eq!(config.runtime, RuntimeConfig::default());
     assert_eq!(
         (config.networks[0].port, config.networks[0].vtep_mac),

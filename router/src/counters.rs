@@ -35,7 +35,7 @@ impl Counter {
 /// over all ports and workers, received + originated = sent + punted + dropped.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-pub(crate) struct PortCounters {
+pub(crate) struct InterfaceCounters {
     pub(crate) rx_packets: Counter,
     pub(crate) rx_bytes: Counter,
     pub(crate) tx_packets: Counter,
@@ -50,7 +50,7 @@ pub(crate) struct PortCounters {
     drops: [Counter; DropReason::COUNT],
 }
 
-impl PortCounters {
+impl InterfaceCounters {
     #[inline]
     pub(crate) fn drop(&self, reason: DropReason) {
         if let Some(counter) = self.drops.get(reason as usize) {
@@ -68,7 +68,7 @@ impl PortCounters {
 /// One worker's counters. [`WorkerTotals`] describes the fields.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerCounters {
-    pub(crate) ports: Vec<PortCounters>,
+    pub(crate) interfaces: Vec<InterfaceCounters>,
     pub(crate) turns: Counter,
     pub(crate) waits: Counter,
     pub(crate) free_frames: Counter,
@@ -84,9 +84,11 @@ pub(crate) struct WorkerCounters {
 }
 
 impl WorkerCounters {
-    pub(crate) fn new(ports: usize) -> Self {
+    pub(crate) fn new(interfaces: usize) -> Self {
         Self {
-            ports: (0..ports).map(|_| PortCounters::default()).collect(),
+            interfaces: (0..interfaces)
+                .map(|_| InterfaceCounters::default())
+                .collect(),
             ..Self::default()
         }
     }
@@ -94,7 +96,7 @@ impl WorkerCounters {
 
 /// An interface's packet counters, summed over all workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PortTotals {
+pub struct InterfaceTotals {
     /// The number of packets received from the interface.
     pub rx_packets: u64,
     /// The number of bytes received from the interface.
@@ -169,7 +171,7 @@ pub struct WorkerTotals {
     pub icmp_errors_withheld: u64,
 }
 
-impl PortTotals {
+impl InterfaceTotals {
     /// Returns the increase since the `base` snapshot.
     pub(crate) fn since(mut self, base: &Self) -> Self {
         self.rx_packets -= base.rx_packets;
@@ -213,14 +215,14 @@ fn subtract(from: &mut Vec<(DropReason, u64)>, base: &[(DropReason, u64)]) {
     from.retain(|&(_, n)| n > 0);
 }
 
-pub(crate) fn port_totals<'a>(
+pub(crate) fn interface_totals<'a>(
     workers: impl Iterator<Item = &'a WorkerCounters>,
-    port: usize,
-) -> PortTotals {
-    let mut totals = PortTotals::default();
+    interface: usize,
+) -> InterfaceTotals {
+    let mut totals = InterfaceTotals::default();
     let mut punts = [0u64; DropReason::COUNT];
     let mut drops = [0u64; DropReason::COUNT];
-    for counters in workers.filter_map(|w| w.ports.get(port)) {
+    for counters in workers.filter_map(|w| w.interfaces.get(interface)) {
         totals.rx_packets += counters.rx_packets.get();
         totals.rx_bytes += counters.rx_bytes.get();
         totals.tx_packets += counters.tx_packets.get();
@@ -250,8 +252,8 @@ pub(crate) fn worker_totals(w: &WorkerCounters) -> WorkerTotals {
     WorkerTotals {
         turns: w.turns.get(),
         waits: w.waits.get(),
-        rx_packets: w.ports.iter().map(|p| p.rx_packets.get()).sum(),
-        tx_packets: w.ports.iter().map(|p| p.tx_packets.get()).sum(),
+        rx_packets: w.interfaces.iter().map(|p| p.rx_packets.get()).sum(),
+        tx_packets: w.interfaces.iter().map(|p| p.tx_packets.get()).sum(),
         handed_over: w.handed_over.get(),
         taken_over: w.taken_over.get(),
         frames: w.frames.get(),

@@ -57,7 +57,7 @@ pub use bpf::{
     NodePortTable, ObservabilityLevel, OriginalTuple, PacketHandler, PacketSample, PolicyMaps,
     SampleFilter, TestProgram, TestRunVerdict, XdpMode, node_number, tunnels_big_tcp,
 };
-pub use counters::{PortTotals, SocketTotals, WorkerTotals};
+pub use counters::{InterfaceTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;
 pub use dsr::{BackendNodes, DsrBalancer, DsrDrops, DsrOptions};
 pub use encryption::{

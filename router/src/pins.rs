@@ -54,7 +54,7 @@ pub(crate) const ENCRYPTION_LINK: &str = "encryption-link-";
 pub(crate) const SOCKET_LINK: &str = "sockets-link-";
 pub(crate) const SOCKET_MAP: &str = "sockets-map-";
 /// The name prefix of the forwarding programs' pinned maps.
-pub(crate) const HOOK_MAP: &str = "hooks-map-";
+pub(crate) const FORWARDING_MAP: &str = "hooks-map-";
 
 pub(crate) fn pins_with_prefix(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
@@ -113,7 +113,7 @@ pub(crate) fn map_ids(programs: &[u32]) -> BTreeSet<u32> {
 /// Fails if a pin or filter cannot be listed or removed.
 pub fn remove_attachments(dir: &Path) -> io::Result<usize> {
     let mut links = link_pins(dir)?;
-    let mut maps = pins_with_prefix(dir, HOOK_MAP)?;
+    let mut maps = pins_with_prefix(dir, FORWARDING_MAP)?;
     for [more_links, more_maps] in [socket_pins(dir)?, dsr_pins(dir)?] {
         links.extend(more_links);
         maps.extend(more_maps);
@@ -135,7 +135,7 @@ pub fn remove_attachments(dir: &Path) -> io::Result<usize> {
 pub(crate) fn remove_unused(dir: &Path) {
     let links = link_pins(dir).is_ok_and(|links| links.is_empty());
     if links && clsact::list_by_owner(owner(dir)).is_ok_and(|filters| filters.is_empty()) {
-        for map in pins_with_prefix(dir, HOOK_MAP).unwrap_or_default() {
+        for map in pins_with_prefix(dir, FORWARDING_MAP).unwrap_or_default() {
             let _ = fs::remove_file(map);
         }
     }

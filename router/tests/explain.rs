@@ -2,7 +2,7 @@
 
 mod fixture;
 
-use fixture::{HEADROOM, PORT, chunk, updates};
+use fixture::{HEADROOM, INTERFACE, chunk, updates};
 use viaduct_fib::{BandwidthLimits, FibPublisher, FibReader, FibUpdate};
 use viaduct_router::{
     DropReason, Exception, FastPathMiss, FastPathMode, ForwardingPrediction, Verdict, explain,
@@ -12,11 +12,11 @@ const LOCAL_POD: [u8; 4] = [10, 244, 1, 2];
 const REMOTE_POD: [u8; 4] = [10, 244, 2, 2];
 
 /// Builds the FIB of node 1, and applies `change` to the port entry of that node's pod.
-fn node(change: impl Fn(&mut viaduct_fib::Port)) -> (FibPublisher, FibReader) {
+fn node(change: impl Fn(&mut viaduct_fib::PodInterface)) -> (FibPublisher, FibReader) {
     let (mut publisher, readers) = FibPublisher::new();
     for mut update in updates(1, true) {
-        if let FibUpdate::PutPort { port, .. } = &mut update {
-            change(port);
+        if let FibUpdate::PutInterface { interface, .. } = &mut update {
+            change(interface);
         }
         publisher.apply(update).expect("sound");
     }
@@ -34,7 +34,7 @@ fn explain_udp(
     let (chunk, len) = chunk(LOCAL_POD, REMOTE_POD, 64, payload);
     let mut frame = chunk[HEADROOM..HEADROOM + len].to_vec();
     change(&mut frame);
-    explain(&reader.load(), PORT, &frame)
+    explain(&reader.load(), INTERFACE, &frame)
 }
 
 #[test]
@@ -61,11 +61,11 @@ fn reports_why_the_fast_path_skips_a_packet() {
         from_pod: true,
         to_pod: false,
     };
-    let (_publisher, limited) = node(|port| port.limits = limits);
+    let (_publisher, limited) = node(|interface| interface.limits = limits);
     let limited = explain_udp(&limited, 1000, same);
     assert_eq!(limited.fast_path, Err(FastPathMiss::RateLimited));
     assert!(matches!(limited.verdict, Verdict::Send(_)), "{limited:?}");
-    let (_publisher, policed) = node(|port| port.policy_enforced = true);
+    let (_publisher, policed) = node(|interface| interface.policy_enforced = true);
     let policed = explain_udp(&policed, 100, same);
     assert_eq!(policed.fast_path, Err(FastPathMiss::Policy));
 }
@@ -90,6 +90,9 @@ fn oversized_packet_is_fragmented_or_gets_an_icmp_error() {
         other => panic!("{other:?}"),
     };
     assert_eq!(reason, DropReason::TooBig);
-    assert_eq!(too_long.icmp_error.expect("the sender is told").port, PORT);
+    assert_eq!(
+        too_long.icmp_error.expect("the sender is told").interface,
+        INTERFACE
+    );
     assert_eq!(too_long.fast_path, Err(FastPathMiss::NotForwarded));
 }

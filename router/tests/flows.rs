@@ -3,12 +3,12 @@
 
 mod fixture;
 
-use fixture::{HEADROOM, PORT, chunk, ipv6_frame, node, node_over_ipv6};
+use fixture::{HEADROOM, INTERFACE, chunk, ipv6_frame, node, node_over_ipv6};
 use proptest::prelude::*;
 use viaduct_encap::IpPacket;
 use viaduct_encap::checksum::{fold, pseudo_header, sum};
 use viaduct_fib::{
-    FibPublisher, FibReader, FibUpdate, NetworkId, NextHop, NextHopState, PortId, TunnelId,
+    FibPublisher, FibReader, FibUpdate, InterfaceId, NetworkId, NextHop, NextHopState, TunnelId,
 };
 use viaduct_router::{Frame, Tick, Verdict, WorkerState, forward};
 
@@ -18,14 +18,14 @@ const OUTER: usize = 50;
 /// A frame and its ingress port.
 #[derive(Clone, Debug)]
 struct IngressFrame {
-    from: PortId,
+    from: InterfaceId,
     bytes: Vec<u8>,
 }
 
 impl IngressFrame {
     /// Recomputes the checksum of each IPv4 header that the frame fully contains.
     fn fix_checksums(mut self) -> Self {
-        let outer = (self.from == PortId::UNDERLAY).then_some(ETHERNET);
+        let outer = (self.from == InterfaceId::UNDERLAY).then_some(ETHERNET);
         for at in [outer, Some(self.ip())].into_iter().flatten() {
             if !self.is_ipv6_at(at)
                 && let Some(header) = self.bytes.get_mut(at..at + 20)
@@ -45,8 +45,8 @@ impl IngressFrame {
     /// Returns the offset of the inner IP header.
     fn ip(&self) -> usize {
         match self.from {
-            PortId::UNDERLAY if self.is_ipv6_at(ETHERNET) => OUTER + 20 + ETHERNET,
-            PortId::UNDERLAY => OUTER + ETHERNET,
+            InterfaceId::UNDERLAY if self.is_ipv6_at(ETHERNET) => OUTER + 20 + ETHERNET,
+            InterfaceId::UNDERLAY => OUTER + ETHERNET,
             _ => ETHERNET,
         }
     }
@@ -79,7 +79,7 @@ fn run(reader: &FibReader, state: &mut WorkerState, packet: &IngressFrame) -> Fo
 fn from_pod(src: [u8; 4], dst: [u8; 4], payload: usize) -> IngressFrame {
     let (chunk, len) = chunk(src, dst, 64, payload);
     IngressFrame {
-        from: PORT,
+        from: INTERFACE,
         bytes: chunk[HEADROOM..HEADROOM + len].to_vec(),
     }
 }
@@ -115,9 +115,9 @@ fn from_node(payload: usize) -> IngressFrame {
 
 fn encapsulated(sender: &FibReader, packet: &IngressFrame) -> IngressFrame {
     let result = run(sender, &mut WorkerState::default(), packet);
-    assert_eq!(result.verdict, Verdict::Send(PortId::UNDERLAY));
+    assert_eq!(result.verdict, Verdict::Send(InterfaceId::UNDERLAY));
     IngressFrame {
-        from: PortId::UNDERLAY,
+        from: InterfaceId::UNDERLAY,
         bytes: result.bytes,
     }
 }
@@ -182,7 +182,7 @@ fn cache_matches_stages_for_every_single_byte_change() {
 
 fn ipv6_from_pod(from: u16, to: u16, payload: usize) -> IngressFrame {
     IngressFrame {
-        from: PORT,
+        from: INTERFACE,
         bytes: ipv6_frame(from, to, payload),
     }
 }

@@ -6,12 +6,12 @@ mod fixture;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-use fixture::{GATEWAY, HEADROOM, OVERLAY, POD, PORT, chunk, node};
+use fixture::{GATEWAY, HEADROOM, INTERFACE, OVERLAY, POD, chunk, node};
 use proptest::prelude::*;
 use viaduct_encap::IpPacket;
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::icmp::IcmpError;
-use viaduct_fib::{FibReader, PortId};
+use viaduct_fib::{FibReader, InterfaceId};
 use viaduct_router::{
     DEFAULT_NETWORK, DropReason, Exception, Frame, Tick, Verdict, WorkerState, forward,
     reply_with_icmp_error,
@@ -47,7 +47,7 @@ fn run(
     chunk: &mut [u8],
     start: usize,
     len: usize,
-    from: PortId,
+    from: InterfaceId,
 ) -> (Verdict, usize, usize) {
     run_with(&mut WorkerState::default(), reader, chunk, start, len, from)
 }
@@ -58,7 +58,7 @@ fn run_with(
     chunk: &mut [u8],
     start: usize,
     len: usize,
-    from: PortId,
+    from: InterfaceId,
 ) -> (Verdict, usize, usize) {
     let mut frame = Frame::new(chunk, start, len).unwrap();
     let verdict = forward(&reader.load(), state, &mut frame, from, Tick(0));
@@ -69,15 +69,19 @@ fn run_with(
 fn encapsulated_packet_is_delivered_by_the_other_node() {
     let ((_p1, one), (_p2, two)) = (node(1, true), node(2, true));
     let (mut c, len) = chunk([10, 244, 1, 2], [10, 244, 2, 2], 64, 100);
-    let (verdict, start, long) = run(&one, &mut c, HEADROOM, len, PORT);
+    let (verdict, start, long) = run(&one, &mut c, HEADROOM, len, INTERFACE);
     assert_eq!(
         (verdict, start, long),
-        (Verdict::Send(PortId::UNDERLAY), HEADROOM - 50, len + 50)
+        (
+            Verdict::Send(InterfaceId::UNDERLAY),
+            HEADROOM - 50,
+            len + 50
+        )
     );
-    let (verdict, start, short) = run(&two, &mut c, start, long, PortId::UNDERLAY);
+    let (verdict, start, short) = run(&two, &mut c, start, long, InterfaceId::UNDERLAY);
     assert_eq!(
         (verdict, start, short),
-        (Verdict::Send(PORT), HEADROOM, len)
+        (Verdict::Send(INTERFACE), HEADROOM, len)
     );
     let packet = &c[start..start + short];
     assert_eq!(
@@ -98,7 +102,7 @@ fn each_rejected_packet_has_the_right_reason() {
     let ((_p1, one), (_p2, two)) = (node(1, true), node(2, true));
     let refused = |reader: &FibReader, src, dst, ttl, payload| {
         let (mut c, len) = chunk(src, dst, ttl, payload);
-        run(reader, &mut c, HEADROOM, len, PORT).0
+        run(reader, &mut c, HEADROOM, len, INTERFACE).0
     };
     let (me, there) = ([10, 244, 1, 2], [10, 244, 2, 2]);
     let drop = Verdict::Drop;
@@ -141,15 +145,15 @@ fn each_rejected_packet_has_the_right_reason() {
     }
     // From the underlay: a corrupted VTEP MAC, and a packet addressed to the other node's VTEP.
     let (mut c, len) = chunk(me, there, 64, 1);
-    let (_, start, long) = run(&one, &mut c, HEADROOM, len, PORT);
+    let (_, start, long) = run(&one, &mut c, HEADROOM, len, INTERFACE);
     let mut lie = c.clone();
     lie[start + 50] ^= 4;
     assert_eq!(
-        run(&two, &mut lie, start, long, PortId::UNDERLAY).0,
+        run(&two, &mut lie, start, long, InterfaceId::UNDERLAY).0,
         Verdict::Drop(DropReason::WrongVtepMac)
     );
     assert_eq!(
-        run(&one, &mut c, start, long, PortId::UNDERLAY).0,
+        run(&one, &mut c, start, long, InterfaceId::UNDERLAY).0,
         Verdict::Drop(DropReason::WrongVtepMac)
     );
 }
@@ -167,7 +171,7 @@ fn verdict_with(mut state: WorkerState, ttl: u8, change: impl FnOnce(&mut Vec<u8
     change(&mut frame);
     let mut c = vec![0; 4096];
     c[HEADROOM..HEADROOM + frame.len()].copy_from_slice(&frame);
-    run_with(&mut state, &one, &mut c, HEADROOM, frame.len(), PORT).0
+    run_with(&mut state, &one, &mut c, HEADROOM, frame.len(), INTERFACE).0
 }
 
 #[test]
@@ -183,7 +187,7 @@ fn frame_for_another_mac_is_dropped() {
 
 #[test]
 fn priority_tags_are_stripped_and_vlan_tags_dropped() {
-    let to_node = Verdict::Send(PortId::UNDERLAY);
+    let to_node = Verdict::Send(InterfaceId::UNDERLAY);
     let tagged = |tags: &[[u8; 4]]| {
         verdict_for(|frame| {
             for tag in tags.iter().rev() {
@@ -224,13 +228,13 @@ fn icmp_error_is_routed_to_the_sender() {
     let (_publisher, one) = node(1, true);
     let (mut c, len) = chunk([10, 244, 1, 2], [10, 244, 2, 2], 1, 100);
     let sent = c[HEADROOM + 14..HEADROOM + len].to_vec();
-    let (verdict, start, len) = run(&one, &mut c, HEADROOM, len, PORT);
+    let (verdict, start, len) = run(&one, &mut c, HEADROOM, len, INTERFACE);
     let Verdict::Exception(Exception::IcmpError { network, error, .. }) = verdict else {
         panic!("{verdict:?}");
     };
     let mut frame = Frame::new(&mut c, start, len).unwrap();
     let verdict = reply_with_icmp_error(&one.load(), &mut frame, network, error);
-    assert_eq!(verdict, Some(Verdict::Send(PORT)));
+    assert_eq!(verdict, Some(Verdict::Send(INTERFACE)));
     let packet = frame.packet();
     assert_eq!(Ethernet::parse(packet).unwrap().destination, POD);
     let ip = IpPacket::parse(&packet[14..], ethernet::IPV4).unwrap();
@@ -251,11 +255,11 @@ fn warm_forwarding_neither_allocates_nor_frees() {
         for state in [&mut without, &mut with] {
             c.copy_from_slice(&original);
             c[HEADROOM + 34..HEADROOM + 36].copy_from_slice(&(n % 200).to_be_bytes());
-            let (verdict, start, long) = run_with(state, &one, &mut c, HEADROOM, len, PORT);
-            assert!(matches!(verdict, Verdict::Send(PortId::UNDERLAY)));
+            let (verdict, start, long) = run_with(state, &one, &mut c, HEADROOM, len, INTERFACE);
+            assert!(matches!(verdict, Verdict::Send(InterfaceId::UNDERLAY)));
             assert!(matches!(
-                run(&two, &mut c, start, long, PortId::UNDERLAY).0,
-                Verdict::Send(PORT)
+                run(&two, &mut c, start, long, InterfaceId::UNDERLAY).0,
+                Verdict::Send(INTERFACE)
             ));
         }
     }
@@ -276,7 +280,7 @@ proptest! {
         }
         let size = bytes.len();
         let start = start.min(size);
-        let from = if underlay { PortId::UNDERLAY } else { PORT };
+        let from = if underlay { InterfaceId::UNDERLAY } else { INTERFACE };
         let (verdict, start, len) = run(&reader, &mut bytes, start, size - start, from);
         prop_assert!(start + len <= size);
         if let Verdict::Exception(Exception::IcmpError { network, error, .. }) = verdict {

@@ -4,9 +4,9 @@ mod fixture;
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use fixture::{HEADROOM, PORT, chunk, node, vtep_mac, vtep_mac6};
+use fixture::{HEADROOM, INTERFACE, chunk, node, vtep_mac, vtep_mac6};
 use viaduct_encap::{MacAddr, checksum};
-use viaduct_fib::{FibUpdate, NetworkId, NextHop, NextHopState, PortId, TunnelId};
+use viaduct_fib::{FibUpdate, InterfaceId, NetworkId, NextHop, NextHopState, TunnelId};
 use viaduct_router::{DropReason, Frame, Tick, Verdict, WorkerState, forward};
 
 /// Header offsets in a VXLAN packet over IPv4.
@@ -23,14 +23,14 @@ fn verdict_for(change: impl FnOnce(&mut Vec<u8>)) -> Verdict {
     let (mut bytes, len) = chunk([10, 244, 1, 2], [10, 244, 2, 2], 64, 100);
     let mut state = WorkerState::default();
     let mut frame = Frame::new(&mut bytes, HEADROOM, len).expect("inside");
-    let verdict = forward(&from.load(), &mut state, &mut frame, PORT, Tick(0));
-    assert_eq!(verdict, Verdict::Send(PortId::UNDERLAY));
+    let verdict = forward(&from.load(), &mut state, &mut frame, INTERFACE, Tick(0));
+    assert_eq!(verdict, Verdict::Send(InterfaceId::UNDERLAY));
     let mut packet = frame.packet().to_vec();
     change(&mut packet);
     let mut chunk = vec![0; 2048];
     chunk[HEADROOM..HEADROOM + packet.len()].copy_from_slice(&packet);
     let mut frame = Frame::new(&mut chunk, HEADROOM, packet.len()).expect("inside");
-    let underlay = PortId::UNDERLAY;
+    let underlay = InterfaceId::UNDERLAY;
     forward(&to.load(), &mut state, &mut frame, underlay, Tick(0))
 }
 
@@ -69,13 +69,13 @@ fn drop_reason(change: impl FnOnce(&mut Vec<u8>)) -> DropReason {
 
 #[test]
 fn valid_vxlan_variants_are_accepted() {
-    assert_eq!(verdict_for(|_| {}), Verdict::Send(PORT));
+    assert_eq!(verdict_for(|_| {}), Verdict::Send(INTERFACE));
     // Any source port is accepted, and so is a correct or partial outer UDP checksum.
-    assert_eq!(verdict_for(|p| put16(p, UDP, 1)), Verdict::Send(PORT));
-    assert_eq!(verdict_for(|p| sum_udp(p, true)), Verdict::Send(PORT));
-    assert_eq!(verdict_for(|p| sum_udp(p, false)), Verdict::Send(PORT));
+    assert_eq!(verdict_for(|p| put16(p, UDP, 1)), Verdict::Send(INTERFACE));
+    assert_eq!(verdict_for(|p| sum_udp(p, true)), Verdict::Send(INTERFACE));
+    assert_eq!(verdict_for(|p| sum_udp(p, false)), Verdict::Send(INTERFACE));
     // Ethernet padding is accepted after the outer packet and after the inner one.
-    assert_eq!(verdict_for(|p| p.extend([0; 20])), Verdict::Send(PORT));
+    assert_eq!(verdict_for(|p| p.extend([0; 20])), Verdict::Send(INTERFACE));
     let padded = verdict_for(|p| {
         p.extend([0; 20]);
         let (ip, udp) = (
@@ -86,7 +86,7 @@ fn valid_vxlan_variants_are_accepted() {
         put16(p, UDP + 4, udp.expect("short"));
         sum_ip(p, OUTER_IP);
     });
-    assert_eq!(padded, Verdict::Send(PORT));
+    assert_eq!(padded, Verdict::Send(INTERFACE));
 }
 
 #[test]
@@ -166,17 +166,17 @@ fn verdict_over_ipv6(mac: MacAddr) -> Verdict {
     let mut chunk = vec![0; 2048];
     chunk[HEADROOM..HEADROOM + packet.len()].copy_from_slice(&packet);
     let mut frame = Frame::new(&mut chunk, HEADROOM, packet.len()).expect("inside");
-    let (mut state, underlay) = (WorkerState::default(), PortId::UNDERLAY);
+    let (mut state, underlay) = (WorkerState::default(), InterfaceId::UNDERLAY);
     forward(&reader.load(), &mut state, &mut frame, underlay, Tick(0))
 }
 
 #[test]
 fn each_family_of_the_underlay_has_its_vtep_mac() {
     let wrong = Verdict::Drop(DropReason::WrongVtepMac);
-    assert_eq!(verdict_over_ipv6(vtep_mac6(2)), Verdict::Send(PORT));
+    assert_eq!(verdict_over_ipv6(vtep_mac6(2)), Verdict::Send(INTERFACE));
     assert_eq!(verdict_over_ipv6(vtep_mac(2)), wrong);
     let over_ipv4 = |mac: MacAddr| verdict_for(|p| p[INNER..INNER + 6].copy_from_slice(&mac.0));
-    assert_eq!(over_ipv4(vtep_mac(2)), Verdict::Send(PORT));
+    assert_eq!(over_ipv4(vtep_mac(2)), Verdict::Send(INTERFACE));
     assert_eq!(over_ipv4(vtep_mac6(2)), wrong);
 }
 
@@ -263,7 +263,7 @@ fn outer_checksum_over_a_partial_inner_one_is_accepted() {
         put16(p, INNER_IP + 26, checksum::fold(pseudo));
         bytes = p.clone();
     });
-    assert_eq!(complete, Verdict::Send(PORT));
+    assert_eq!(complete, Verdict::Send(INTERFACE));
     assert!(bytes.len() > len);
     let wrong = drop_reason(|p| {
         *p = bytes.clone();

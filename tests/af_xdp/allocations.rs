@@ -8,7 +8,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::{FibPublisher, FibReaderFactory, FibUpdate, Network, NetworkId, Port, PortId};
+use viaduct_fib::{
+    FibPublisher, FibReaderFactory, FibUpdate, InterfaceId, Network, NetworkId, PodInterface,
+};
 use viaduct_router::{
     AttachHook, ClusterPrefix, PodAttachment, Router, RouterOptions, WorkerTotals,
 };
@@ -147,8 +149,8 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         workers,
         cpus: None,
         adaptive: true,
-        gather: Duration::from_micros(25),
-        max_ports: 2,
+        batch_delay: Duration::from_micros(25),
+        max_pods: 2,
         flow_cache: 1024,
         max_flows: viaduct_router::MIN_DEFAULT_FLOWS,
         heartbeat_timeout: Duration::from_millis(500),
@@ -178,7 +180,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         u32::try_from(links[0]["ifindex"].as_u64().expect("an index")).expect("small")
     };
     router
-        .attach(PortId::UNDERLAY, "eth0", index("eth0"), None)
+        .attach(InterfaceId::UNDERLAY, "eth0", index("eth0"), None)
         .expect("the underlay");
     for (n, name) in (1u16..).zip(PODS) {
         let pod = PodAttachment {
@@ -192,7 +194,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
             granted_sources: Vec::new(),
         };
         router
-            .attach(PortId(n), name, index(name), Some(pod))
+            .attach(InterfaceId(n), name, index(name), Some(pod))
             .expect("a pod");
     }
     router
@@ -217,8 +219,8 @@ fn counted_turns() {
         },
     }];
     for (n, mac) in (1u16..).zip(&macs) {
-        let id = PortId(n);
-        let port = Port {
+        let id = InterfaceId(n);
+        let interface = PodInterface {
             network,
             mac: *mac,
             gateway_mac: GATEWAY,
@@ -229,11 +231,11 @@ fn counted_turns() {
         };
         let address = IpAddr::from([10, 244, 1, 1 + u8::try_from(n).expect("small")]);
         updates.extend([
-            FibUpdate::PutPort { id, port },
+            FibUpdate::PutInterface { id, interface },
             FibUpdate::PutLocal {
                 network,
                 address,
-                port: id,
+                interface: id,
             },
         ]);
     }
@@ -247,7 +249,7 @@ fn counted_turns() {
         router.offload(update).expect("an update");
     }
     let seen = |router: &Router| {
-        let web = router.port_totals(PortId(1));
+        let web = router.interface_totals(InterfaceId(1));
         let totals = router.workers.totals();
         let sum = |of: fn(&WorkerTotals) -> u64| totals.iter().map(of).sum::<u64>();
         let punts: u64 = web.punts.iter().map(|(_, n)| n).sum();

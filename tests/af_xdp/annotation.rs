@@ -15,7 +15,7 @@ const FAST_PATH: [u64; 2] = [0, PACKETS];
 
 fn setup(more: &str) -> AgentSetup<'_> {
     AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         workers: LONG_HEARTBEAT,
         more,
         ..AgentSetup::default()
@@ -40,10 +40,13 @@ fn await_datapath(
     expected: [u64; 2],
 ) {
     let counters = || {
-        let mut ports = agent.ports().ports.into_iter();
-        let port = ports.find(|it| it.interface.as_deref() == Some(interface));
-        let port = port.expect("the pod's interface");
-        [port.workers.rx_packets, port.fast_path.forwarded.rx_packets]
+        let mut interfaces = agent.interfaces().interfaces.into_iter();
+        let endpoint = interfaces.find(|it| it.interface.as_deref() == Some(interface));
+        let endpoint = endpoint.expect("the pod's interface");
+        [
+            endpoint.workers.rx_packets,
+            endpoint.fast_path.forwarded.rx_packets,
+        ]
     };
     let flow = pod.flow(Transport::Udp, socket_address(to, 8080), 0);
     let mut flow = flow.expect("a socket");
@@ -134,7 +137,7 @@ fn an_annotation_without_effect_is_reported() {
     object["status"] = json!({ "podIP": "192.0.2.1" });
     bed.manifest("host.yaml", &object.to_string());
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::Tc),
+        attach_mode: Some(TestAttachMode::Tc),
         ..setup(&more)
     };
     let agent = bed.agent_with(&node, &[], &[], &setup);

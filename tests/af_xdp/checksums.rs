@@ -26,7 +26,7 @@ fn damaged_segments_never_reach_the_application() {
     let mut shell = std::process::Command::new("ip");
     run_ok(shell.args(["netns", "exec", &receiver.namespace.name, "sh", "-c", delay]));
     run_in_switch(&pair, FAULTY_LINK);
-    let delivered = || pair.agents[1].port("underlay").fast_path.forwarded;
+    let delivered = || pair.agents[1].interface("underlay").fast_path.forwarded;
     for address in [far.v4(), far.v6()] {
         // For a second after a FIB change, a flow follows its damaged segments to the worker.
         wait_for("the fast path to deliver a transfer", || {

@@ -7,12 +7,12 @@ use crate::common::{self, Pod, SMALL, TestAgent, Testbed, Transport, socket_addr
 
 /// Asserts that no AF_XDP socket lacked a frame or ring space, and that no worker dropped a packet.
 fn assert_nothing_lost(agent: &TestAgent, what: &str) {
-    for port in agent.ports().ports {
-        let sockets = port.sockets.expect("socket statistics");
-        assert_eq!(sockets.rx_dropped, 0, "{what}: {port:?}");
-        assert_eq!(sockets.rx_ring_full, 0, "{what}: {port:?}");
-        assert_eq!(sockets.fill_ring_empty, 0, "{what}: {port:?}");
-        assert_eq!(port.drops, 0, "{what}: {port:?}");
+    for interface in agent.interfaces().interfaces {
+        let sockets = interface.sockets.expect("socket statistics");
+        assert_eq!(sockets.rx_dropped, 0, "{what}: {interface:?}");
+        assert_eq!(sockets.rx_ring_full, 0, "{what}: {interface:?}");
+        assert_eq!(sockets.fill_ring_empty, 0, "{what}: {interface:?}");
+        assert_eq!(interface.drops, 0, "{what}: {interface:?}");
     }
 }
 

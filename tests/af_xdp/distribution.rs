@@ -53,7 +53,7 @@ fn the_flows_of_a_container_with_several_queues_reach_every_worker() {
         let setup = AgentSetup {
             workers: &format!("count = {count}\n{LONG_HEARTBEAT}"),
             more: &format!("policies = true\n[af_xdp]\nenabled = true\npod_queues = {count}"),
-            hooks: Some(TestAttachMode::FastPath),
+            attach_mode: Some(TestAttachMode::FastPath),
             ..setup()
         };
         let pods = [(1, "busy"), (1, "sink")];

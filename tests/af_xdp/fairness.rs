@@ -6,7 +6,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use viaduct_api::ports::Ports;
+use viaduct_api::interfaces::Interfaces;
 
 use crate::common::{AgentSetup, Pod, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
 
@@ -40,15 +40,18 @@ impl SenderCounters {
     }
 }
 
-fn sender_counters(ports: &Ports, pod: &Pod) -> SenderCounters {
-    let port = ports.ports.iter().find(|port| port.name == pod.interface);
-    let port = port.expect("the pod's port");
+fn sender_counters(interfaces: &Interfaces, pod: &Pod) -> SenderCounters {
+    let interface = interfaces
+        .interfaces
+        .iter()
+        .find(|interface| interface.name == pod.interface);
+    let interface = interface.expect("the pod's port");
     SenderCounters {
-        received: port.workers.rx_packets,
-        queue_drops: port.kernel_drops.expect("a count"),
-        bpf_drops: port.fast_path.over_quota,
-        dropped: port.drops,
-        frames: port.receive_frames,
+        received: interface.workers.rx_packets,
+        queue_drops: interface.kernel_drops.expect("a count"),
+        bpf_drops: interface.fast_path.over_quota,
+        dropped: interface.drops,
+        frames: interface.receive_frames,
     }
 }
 
@@ -65,7 +68,7 @@ fn add_pod(agent: &TestAgent, pod: &Pod) {
 ///
 /// The worker must receive about as many packets from that pod as from an average flooder, or
 /// nearly all that it sends.
-fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
+fn assert_fair_share(greedy: u8, attach_mode: TestAttachMode) {
     let mut bed = Testbed::new();
     let (a, b) = (bed.node(1, 1), bed.node(2, 1));
     let (far, modest) = (bed.pod(&b, "far", 2), bed.pod(&a, "modest", 2));
@@ -74,7 +77,7 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
         .collect();
     let setup = |workers| AgentSetup {
         workers,
-        hooks: Some(hooks),
+        attach_mode: Some(attach_mode),
         ..AgentSetup::default()
     };
     let many = setup("count = 1\nmax_pods = 64");
@@ -88,27 +91,27 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
     let floods: Vec<_> = others.iter().map(|pod| pod.flood(&far.v4())).collect();
     // Starting 49 senders can take longer than the measurement.
     wait_for("all senders to start", || {
-        let ports = ra.ports();
+        let interfaces = ra.interfaces();
         others
             .iter()
-            .all(|pod| sender_counters(&ports, pod).received > 0)
+            .all(|pod| sender_counters(&interfaces, pod).received > 0)
     });
-    let before = ra.ports();
+    let before = ra.interfaces();
     sleep(Duration::from_secs(4));
     // Shares are granted in rounds. A starved worker makes so few that one round decides the
     // result.
-    let mut ports = Ports::default();
+    let mut interfaces = Interfaces::default();
     wait_for("many rounds", || {
-        ports = ra.ports();
+        interfaces = ra.interfaces();
         let taken = |pod| {
-            sender_counters(&ports, pod)
+            sender_counters(&interfaces, pod)
                 .since(sender_counters(&before, pod))
                 .received
         };
         others.iter().map(taken).sum::<u64>() >= 1000 * u64::from(greedy)
     });
     drop(floods);
-    let since = |pod| sender_counters(&ports, pod).since(sender_counters(&before, pod));
+    let since = |pod| sender_counters(&interfaces, pod).since(sender_counters(&before, pod));
     let SenderCounters {
         received: taken,
         queue_drops,
@@ -129,7 +132,7 @@ fn assert_fair_share(greedy: u8, hooks: TestAttachMode) {
     // 49 batches exceed the underlay's TX ring, so the worker flushes it more than once per round.
     let dropped: u64 = others.iter().map(|sent| sent.dropped).sum();
     assert_eq!(dropped, 0, "worker drops: {:?}", ra.drops());
-    if hooks == TestAttachMode::AfXdp {
+    if attach_mode == TestAttachMode::AfXdp {
         assert_frames(greedy, &others);
     } else {
         assert!(

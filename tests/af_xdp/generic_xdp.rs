@@ -1,6 +1,6 @@
 //! Tests `underlay.xdp = "generic"`, which gives the workers an underlay without native XDP.
 
-use viaduct_api::ports::XdpMode;
+use viaduct_api::interfaces::XdpMode;
 
 use super::rig::{PORT, await_workers, bind, connect_udp, setup, udp_round_trip};
 use crate::common::{AgentSetup, Node, NodePair};

@@ -15,7 +15,7 @@ const PORT: u16 = 9000;
 fn cluster() -> Topology<3> {
     let setup = AgentSetup {
         more: "policies = true",
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let cluster = TopologyBuilder::new().start([(1, "client"), (1, "near"), (2, "far")], &setup);

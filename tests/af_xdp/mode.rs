@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
-use viaduct_api::ports::{Hook, XdpMode};
+use viaduct_api::interfaces::{Hook, XdpMode};
 
 use super::rig::{
     PORT, await_workers, bind, by_workers, connect_tcp, connect_udp, setup, tcp_round_trip,
@@ -19,7 +19,7 @@ pub(super) fn cluster(attach: TestAttachMode) -> Topology<3> {
     let more = &format!("{SERVICES}policies = true");
     Topology::nat_with(&AgentSetup {
         more,
-        hooks: Some(attach),
+        attach_mode: Some(attach),
         ..setup()
     })
 }
@@ -179,9 +179,9 @@ fn assert_underlay_stays_at_tc(kind: &str, reason: &str) {
     );
     web.namespace.await_ping(&far.v4());
     wait_for("the workers to send, and the kernel to be bypassed", || {
-        let before = (agent.port("underlay"), agent.traffic("underlay"));
+        let before = (agent.interface("underlay"), agent.traffic("underlay"));
         assert_eq!(web.namespace.ping(&far.v4(), 5, 56), 5);
-        agent.port("underlay").workers.tx_packets >= before.0.workers.tx_packets + 5
+        agent.interface("underlay").workers.tx_packets >= before.0.workers.tx_packets + 5
             && agent.traffic("underlay").rx_packets >= before.1.rx_packets + 5
     });
 }

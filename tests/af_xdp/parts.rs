@@ -1,6 +1,6 @@
 //! Tests the keys that select a part of AF_XDP mode: `ebpf.pods`, `attach` and `underlay.hook`.
 
-use viaduct_api::ports::{Hook, Port};
+use viaduct_api::interfaces::{Hook, Interface};
 
 use super::rig::{PORT, bind, connect_udp, setup, udp_round_trip};
 use crate::common::{AgentSetup, NodePair, TestAttachMode, wait_for};
@@ -20,24 +20,24 @@ fn pair(ebpf: &str, underlay: &str) -> NodePair {
     NodePair::new(&AgentSetup {
         ebpf,
         underlay,
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..setup()
     })
 }
 
 /// Returns the hooks of the first node's pod and underlay.
 fn hooks(pair: &NodePair) -> [Hook; 2] {
-    ["veth-web", "underlay"].map(|it| pair.agents[0].port(it).device.expect("attached").hook)
+    ["veth-web", "underlay"].map(|it| pair.agents[0].interface(it).device.expect("attached").hook)
 }
 
 /// Asserts which datapaths take a small flow from the first node's pod and from its underlay, and
 /// that the fast path takes bulk TCP.
 fn assert_datapaths(pair: &NodePair, expected: [Datapath; 2]) {
     let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
-    let ports = || ["veth-web", "underlay"].map(|it| agent.port(it));
-    let received = |port: &Port, datapath| match datapath {
-        Datapath::FastPath => port.fast_path.forwarded.rx_packets,
-        Datapath::Workers => port.workers.rx_packets,
+    let interfaces = || ["veth-web", "underlay"].map(|it| agent.interface(it));
+    let received = |interface: &Interface, datapath| match datapath {
+        Datapath::FastPath => interface.fast_path.forwarded.rx_packets,
+        Datapath::Workers => interface.workers.rx_packets,
     };
     let server = bind(far, PORT);
     for address in [far.v4(), far.v6()] {
@@ -45,15 +45,15 @@ fn assert_datapaths(pair: &NodePair, expected: [Datapath; 2]) {
         let client = connect_udp(web, (&address, PORT));
         let kernel = pair.kernel_packets();
         wait_for(&format!("{expected:?} to forward to {address}"), || {
-            let before = ports();
+            let before = interfaces();
             (0..ROUND_TRIPS).for_each(|_| udp_round_trip(&client, &server));
-            let after = ports();
+            let after = interfaces();
             (0..2).all(|it| {
                 let datapath = expected[it];
                 received(&after[it], datapath) >= received(&before[it], datapath) + ROUND_TRIPS
             })
         });
-        let by_fast_path = || received(&agent.port("veth-web"), Datapath::FastPath);
+        let by_fast_path = || received(&agent.interface("veth-web"), Datapath::FastPath);
         let before = by_fast_path();
         web.tcp(far, &address, 1_000_000);
         assert!(by_fast_path() > before + 600, "bulk TCP");
@@ -93,6 +93,6 @@ fn without_the_fast_path_the_keys_leave_all_packets_to_the_workers() {
     assert_eq!(hooks(&pair), [Hook::Tc; 2]);
     let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
     web.tcp(far, &far.v4(), 300_000);
-    assert!(agent.port("veth-web").workers.rx_packets > 200);
+    assert!(agent.interface("veth-web").workers.rx_packets > 200);
     assert_eq!(agent.status().fast_path_packets, 0);
 }

@@ -1,7 +1,7 @@
 //! Tests devices with more or fewer queues than there are workers: which worker receives, and
 //! how a worker without a queue sends.
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 use viaduct_api::status::{Worker, WorkerState};
 
 use crate::common::{
@@ -25,7 +25,7 @@ fn pair_with(underlay_queues: u8, pod_queues: u8, workers: &str) -> NodePair {
         workers,
         // Generic XDP would get all packets on the first queue.
         underlay: "xdp = 'native'",
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     NodePair::with_queues(&setup, underlay_queues, pod_queues, |_| {})
@@ -184,7 +184,7 @@ fn worker_without_an_underlay_queue_sends_fragments_too() {
         assert_eq!(output.matches(&format!("From 10.244.{hop}.0")).count(), 3);
     }
     for agent in &pair.agents {
-        let originated = ["underlay", "veth-web"].map(|port| agent.port(port).originated);
+        let originated = ["underlay", "veth-web"].map(|port| agent.interface(port).originated);
         let expected = 2 * exchanges + 3;
         assert_eq!(originated[0] + originated[1], expected, "{originated:?}");
         agent.assert_balanced();
@@ -201,7 +201,7 @@ fn pod_interface_is_recreated_while_another_worker_sends_to_it() {
     let dns = bed.pod_with_queues(&a, "dns", 3, 1);
     let setup = AgentSetup {
         workers: "count = 2",
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&a, &[&web, &dns], &[], &setup);
@@ -214,18 +214,18 @@ fn pod_interface_is_recreated_while_another_worker_sends_to_it() {
             sent().zip(&before).all(|(now, before)| now > before + 100)
         });
     };
-    let state = |state: PortState| {
+    let state = |state: InterfaceState| {
         wait_for("the port to change", || {
-            let ports = agent.ports().ports;
-            ports.get(2).is_some_and(|it| it.state == state)
+            let interfaces = agent.interfaces().interfaces;
+            interfaces.get(2).is_some_and(|it| it.state == state)
         });
     };
     for _ in 0..ROUNDS {
         await_both_workers(&|| {});
         a.namespace.run("ip link delete veth-dns");
-        state(PortState::Down);
+        state(InterfaceState::Down);
         dns.plug(&a);
-        state(PortState::Up);
+        state(InterfaceState::Up);
     }
     drop(flood);
     agent.assert_balanced();

@@ -15,7 +15,7 @@ const ROUND_TRIPS: u64 = 40;
 pub(super) fn setup() -> AgentSetup<'static> {
     AgentSetup {
         workers: LONG_HEARTBEAT,
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     }
 }

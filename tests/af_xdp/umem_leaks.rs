@@ -5,7 +5,7 @@
 use std::fs;
 use std::process::{Child, Stdio};
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{Namespace, Pod, TestAgent, Testbed, run_ok, wait_for};
 
@@ -45,9 +45,12 @@ fn ip_batch(namespace: &Namespace, bed: &Testbed, lines: &str) {
     run_ok(ip.arg("-batch").arg(&file));
 }
 
-fn count_ports_in_state(agent: &TestAgent, state: PortState) -> usize {
-    let ports = agent.ports().ports;
-    ports.iter().filter(|port| port.state == state).count()
+fn count_interfaces_in_state(agent: &TestAgent, state: InterfaceState) -> usize {
+    let interfaces = agent.interfaces().interfaces;
+    interfaces
+        .iter()
+        .filter(|interface| interface.state == state)
+        .count()
 }
 
 #[test]
@@ -90,11 +93,11 @@ fn no_umem_frame_leaks_under_traffic_and_port_churn() {
     for round in 0..ROUNDS {
         let before = forwarded();
         wait_for("the ports to be attached", || {
-            count_ports_in_state(&agent, PortState::Up) == steady + transient.len()
+            count_interfaces_in_state(&agent, InterfaceState::Up) == steady + transient.len()
         });
         ip_batch(&a.namespace, &bed, &delete);
         wait_for("the ports to go down", || {
-            count_ports_in_state(&agent, PortState::Up) == steady
+            count_interfaces_in_state(&agent, InterfaceState::Up) == steady
         });
         ip_batch(&a.namespace, &bed, &make);
         wait_for(&format!("the stream in round {round}"), || {
@@ -109,11 +112,11 @@ fn no_umem_frame_leaks_under_traffic_and_port_churn() {
     drop(client);
     agent.assert_no_frame_leaks();
     agent.assert_balanced();
-    for port in agent.ports().ports {
+    for endpoint in agent.interfaces().interfaces {
         assert_eq!(
-            port.sockets.map(|it| it.invalid_descriptors),
+            endpoint.sockets.map(|it| it.invalid_descriptors),
             Some(0),
-            "{port:?}"
+            "{endpoint:?}"
         );
     }
 }

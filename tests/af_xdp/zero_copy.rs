@@ -49,7 +49,7 @@ fn install(nic: Nic, node: &Node) {
 
 fn pair(nic: Nic) -> NodePair {
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         workers: "heartbeat_timeout_ms = 10000",
         ..AgentSetup::default()
     };
@@ -68,7 +68,7 @@ fn assert_workers_forward(pair: &NodePair, mtu: usize) {
     let [web, far] = &pair.pods;
     for address in [far.v4(), far.v6()] {
         web.namespace.await_ping(&address);
-        let received = || pair.agents[0].port("underlay").workers.rx_packets;
+        let received = || pair.agents[0].interface("underlay").workers.rx_packets;
         let (before, kernel) = (received(), pair.kernel_packets());
         let echo = web.udp(far, &address, &[1, 1, 64, 1000, mtu - 48]);
         assert_eq!(echo.answered, 5, "{echo:?}");
@@ -225,7 +225,7 @@ fn memif_exchanges_packets_with_a_zero_copy_nic() {
     app.connect(&ClientOptions::default());
     let _server = far.namespace.serve("far", &[PORT]);
     let on_nic = || {
-        let counters = agent.port("underlay").workers;
+        let counters = agent.interface("underlay").workers;
         [counters.tx_packets, counters.rx_packets]
     };
     for address in [far.v4(), far.v6()] {

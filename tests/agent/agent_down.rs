@@ -11,7 +11,7 @@ const STALE: Duration = Duration::from_millis(700);
 
 fn fast_path_setup() -> AgentSetup<'static> {
     AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     }
 }

@@ -81,7 +81,7 @@ fn connections_survive_clean_restart() {
 fn fail_closed_blocks_pod_traffic_while_agent_is_down() {
     let mut pair = NodePair::new(&AgentSetup {
         workers: LONG_HEARTBEAT,
-        slow_path: "on_exit = \"fail-closed\"",
+        kernel_fallback: "on_exit = \"fail-closed\"",
         ..AgentSetup::default()
     });
     let passes = |pair: &NodePair, from: usize| {

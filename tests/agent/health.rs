@@ -1,6 +1,6 @@
 //! Checks how the agent detects and handles workers that hang or panic.
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 use viaduct_api::status::WorkerState;
 
 use crate::common::{AgentSetup, NodePair, Testbed, vtep_mac, wait_for};
@@ -15,7 +15,7 @@ fn hung_worker_is_reported_and_makes_agent_unready() {
         status.ready
             && status.problems.is_empty()
             && status.workers[0].state == WorkerState::Alive
-            && agent.port("veth-web").state == PortState::Up
+            && agent.interface("veth-web").state == InterfaceState::Up
     });
     let stuck = agent.stall_thread("worker-0");
     wait_for("the agent not to be ready", || !agent.status().ready);
@@ -29,13 +29,13 @@ fn hung_worker_is_reported_and_makes_agent_unready() {
         "{problem}"
     );
     for name in ["veth-web", "underlay"] {
-        let port = agent.port(name);
-        assert_eq!(port.state, PortState::Down, "{port:?}");
-        assert!(port.reason.expect("a reason").contains("worker 0"));
+        let interface = agent.interface(name);
+        assert_eq!(interface.state, InterfaceState::Down, "{interface:?}");
+        assert!(interface.reason.expect("a reason").contains("worker 0"));
     }
     drop(stuck);
     wait_for("the agent to be ready", || {
-        agent.status().ready && agent.port("veth-web").state == PortState::Up
+        agent.status().ready && agent.interface("veth-web").state == InterfaceState::Up
     });
 }
 
@@ -110,16 +110,16 @@ fn port_held_by_hung_worker_recovers() {
         command("pod del veth-app");
         command(&add);
     }
-    let port = agent.port("veth-app");
-    assert_eq!(port.state, PortState::Down, "{port:?}");
-    let reason = port.reason.expect("a reason");
+    let interface = agent.interface("veth-app");
+    assert_eq!(interface.state, InterfaceState::Down, "{interface:?}");
+    let reason = interface.reason.expect("a reason");
     assert!(
         reason.contains("has not released its sockets on veth-app"),
         "{reason}"
     );
     drop(stuck);
     wait_for("the port to be up", || {
-        agent.port("veth-app").state == PortState::Up
+        agent.interface("veth-app").state == InterfaceState::Up
     });
     let before = agent.traffic("veth-app").rx_packets;
     for address in [web.v4(), web.v6()] {

@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use viaduct_api::ports::{Port, PortState};
+use viaduct_api::interfaces::{Interface, InterfaceState};
 
 use crate::common::{Node, Pod, TestAgent, Testbed, wait_for};
 
@@ -55,8 +55,8 @@ impl BindingRig {
         }
     }
 
-    fn port(&self) -> Port {
-        self.agent.port("veth-app")
+    fn interface(&self) -> Interface {
+        self.agent.interface("veth-app")
     }
 
     fn host_reaches(&self, pod: &Pod) -> bool {
@@ -73,8 +73,8 @@ impl BindingRig {
 
     fn assert_up_on(&self, interface: &str) {
         wait_for("the pod to be up on its interface", || {
-            let port = self.port();
-            port.state == PortState::Up && port.interface.as_deref() == Some(interface)
+            let endpoint = self.interface();
+            endpoint.state == InterfaceState::Up && endpoint.interface.as_deref() == Some(interface)
         });
         wait_for("the kernel's route to the pod", || {
             self.host_reaches(&self.app)
@@ -89,7 +89,7 @@ impl BindingRig {
             problems.contains("the name veth-app has moved to another interface")
                 && problems.contains("viaduct pod del veth-app")
         });
-        assert_eq!(self.port().state, PortState::Down, "{when}");
+        assert_eq!(self.interface().state, InterfaceState::Down, "{when}");
         wait_for("the kernel to have nothing on it", || {
             let on = |words: &str| self.run(&format!("ip {words}"));
             let routes = [
@@ -113,7 +113,9 @@ fn other_interface_with_same_name_is_rejected() {
     let mut rig = BindingRig::new();
     rig.assert_up_on("veth-app");
     rig.run("ip link del veth-app");
-    wait_for("the pod to be down", || rig.port().state == PortState::Down);
+    wait_for("the pod to be down", || {
+        rig.interface().state == InterfaceState::Down
+    });
     rig.rename("veth-oth", "veth-app");
     rig.assert_rejected("while the agent runs");
     let route = "route add 10.244.78.0/24 --vtep 192.0.2.78 --vtep-mac 02:00:00:00:00:78";
@@ -136,7 +138,9 @@ fn other_interface_with_same_name_is_rejected() {
     // Apply the fix that `status` suggests.
     rig.agent.assert_command("pod del veth-app");
     rig.add(&rig.other);
-    wait_for("the other pod", || rig.port().state == PortState::Up);
+    wait_for("the other pod", || {
+        rig.interface().state == InterfaceState::Up
+    });
     wait_for("the other pod's route", || rig.host_reaches(&rig.other));
 }
 
@@ -158,12 +162,14 @@ fn renamed_or_recreated_interface_is_found_again() {
     // Recreate the interface with the same MAC, as a script might.
     let own = rig.node.namespace.mac("veth-app");
     rig.run("ip link del veth-app");
-    wait_for("the pod to be down", || rig.port().state == PortState::Down);
+    wait_for("the pod to be down", || {
+        rig.interface().state == InterfaceState::Down
+    });
     rig.rename("veth-oth", "veth-app");
     rig.assert_rejected("with another MAC");
     rig.run(&format!("ip link set veth-app address {own}"));
     wait_for("the pod to be up again", || {
-        rig.port().state == PortState::Up
+        rig.interface().state == InterfaceState::Up
     });
 }
 
@@ -173,7 +179,7 @@ fn pod_binds_to_first_interface_that_appears() {
     rig.agent.assert_command("pod del veth-app");
     rig.rename("veth-app", "veth-own");
     rig.add(&rig.app);
-    assert_eq!(rig.port().state, PortState::Down);
+    assert_eq!(rig.interface().state, InterfaceState::Down);
     rig.rename("veth-own", "veth-app");
     rig.assert_up_on("veth-app");
     let file = format!("{}.commands", rig.agent.name);

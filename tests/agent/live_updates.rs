@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use viaduct_api::ports::{Port, PortState, TrafficCounters};
+use viaduct_api::interfaces::{Interface, InterfaceState, TrafficCounters};
 use viaduct_api::routes::Source;
 
 use crate::common::{AgentSetup, Node, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
@@ -11,20 +11,24 @@ use crate::common::{AgentSetup, Node, TestAgent, TestAttachMode, Testbed, vtep_m
 /// Returns the rows of the agent's `ports`, retrying until all workers have a recent heartbeat.
 /// Retries are needed because a worker's ports are reported as "down" while that worker waits for a
 /// CPU.
-fn ports_of(agent: &TestAgent) -> Vec<Port> {
-    let mut ports = Vec::new();
+fn interfaces_of(agent: &TestAgent) -> Vec<Interface> {
+    let mut interfaces = Vec::new();
     wait_for("a fresh heartbeat", || {
-        ports = agent.ports().ports;
-        let mut reasons = ports.iter().filter_map(|port| port.reason.as_ref());
+        interfaces = agent.interfaces().interfaces;
+        let mut reasons = interfaces
+            .iter()
+            .filter_map(|interface| interface.reason.as_ref());
         !reasons.any(|it| it.contains("has not responded for"))
     });
-    ports
+    interfaces
 }
 
 /// Returns the state of a pod interface, or `None` if the agent does not know it.
-fn port_state(agent: &TestAgent, name: &str) -> Option<PortState> {
-    let port = ports_of(agent).into_iter().find(|port| port.name == name);
-    port.map(|port| port.state)
+fn interface_state(agent: &TestAgent, name: &str) -> Option<InterfaceState> {
+    let interface = interfaces_of(agent)
+        .into_iter()
+        .find(|interface| interface.name == name);
+    interface.map(|interface| interface.state)
 }
 
 fn port_add_command(name: &str, address: &str) -> String {
@@ -38,7 +42,7 @@ fn idle_worker_with_long_heartbeat_timeout_accepts_new_pod() {
     let web = bed.pod(&node, "web", 2);
     let setup = AgentSetup {
         workers: "count = 1\nheartbeat_timeout_ms = 60000",
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[], &[], &setup);
@@ -53,10 +57,10 @@ fn idle_worker_with_long_heartbeat_timeout_accepts_new_pod() {
     let (ok, output) = agent.command(&port_add_command("web", &web.v4()));
     assert!(ok, "{output}");
     assert_eq!(
-        port_state(&agent, "veth-web"),
-        Some(PortState::Up),
+        interface_state(&agent, "veth-web"),
+        Some(InterfaceState::Up),
         "{:?}",
-        agent.ports()
+        agent.interfaces()
     );
 }
 
@@ -81,7 +85,7 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
         app.v6()
     ));
     assert!(ok, "{output}");
-    assert_eq!(port_state(&ra, "veth-app"), Some(PortState::Up));
+    assert_eq!(interface_state(&ra, "veth-app"), Some(InterfaceState::Up));
     for address in [far.v4(), far.v6(), web.v4()] {
         assert_eq!(app.namespace.ping(&address, 3, 56), 3, "{address}");
     }
@@ -89,7 +93,7 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
     // Remove the pod, and add it again under another name.
     let (ok, output) = ra.command("pod del veth-app");
     assert!(ok, "{output}");
-    assert_eq!(port_state(&ra, "veth-app"), None);
+    assert_eq!(interface_state(&ra, "veth-app"), None);
     assert!(!a.namespace.run("ip link show veth-app").contains("xdp"));
     assert!(!a.namespace.run("ip route").contains("veth-app"));
     let (ok, output) = ra.command(&format!(
@@ -124,17 +128,17 @@ fn pod_and_route_changes_do_not_disturb_other_traffic() {
         )
     });
     assert_eq!(
-        port_state(&ra, "veth-two"),
-        Some(PortState::Up),
+        interface_state(&ra, "veth-two"),
+        Some(InterfaceState::Up),
         "{}",
         ra.log()
     );
-    assert_eq!(port_state(&ra, "again"), Some(PortState::Up));
+    assert_eq!(interface_state(&ra, "again"), Some(InterfaceState::Up));
     assert_eq!(two.namespace.ping(&app.v4(), 3, 56), 3);
     // A pod's interface vanishes.
     a.namespace.run("ip link delete veth-two");
     wait_for("the pod to be down", || {
-        port_state(&ra, "veth-two") == Some(PortState::Down)
+        interface_state(&ra, "veth-two") == Some(InterfaceState::Down)
     });
 
     stream.await_progress();
@@ -152,12 +156,12 @@ fn invalid_changes_are_rejected_without_effect() {
     let _app = bed.pod(&a, "app", 3);
     let agent = bed.agent(&a, &[&web], &[(2, &vtep_mac(2))], "count = 1");
     // The totals include the kernel's own neighbour discovery.
-    let list_ports = || {
-        let mut ports = ports_of(&agent);
-        for port in &mut ports {
-            port.total = TrafficCounters::default();
+    let list_interfaces = || {
+        let mut interfaces = interfaces_of(&agent);
+        for interface in &mut interfaces {
+            interface.total = TrafficCounters::default();
         }
-        ports
+        interfaces
     };
     // The VTEP does not exist, so ARP for it alternates between pending and failed.
     let list_routes = || {
@@ -168,7 +172,7 @@ fn invalid_changes_are_rejected_without_effect() {
         }
         reply
     };
-    let ports = list_ports();
+    let interfaces = list_interfaces();
     let listed = list_routes();
     let mac = vtep_mac(3);
     for (args, part) in [
@@ -216,15 +220,18 @@ fn invalid_changes_are_rejected_without_effect() {
         "{}",
         agent.log()
     );
-    assert_eq!(list_ports(), ports);
+    assert_eq!(list_interfaces(), interfaces);
     assert_eq!(list_routes(), listed);
     // A pod whose interface does not exist yet is attached when the interface appears.
     let (ok, output) = agent.command(&port_add_command("late", "10.244.1.77"));
     assert!(ok, "{output}");
-    assert_eq!(port_state(&agent, "veth-late"), Some(PortState::Down));
+    assert_eq!(
+        interface_state(&agent, "veth-late"),
+        Some(InterfaceState::Down)
+    );
     let late = bed.pod(&a, "late", 77);
     wait_for("the late pod", || {
-        port_state(&agent, "veth-late") == Some(PortState::Up)
+        interface_state(&agent, "veth-late") == Some(InterfaceState::Up)
     });
     late.namespace.await_ping(&web.v4());
     assert_eq!(late.namespace.ping(&web.v4(), 3, 56), 3);
@@ -271,8 +278,8 @@ fn churn(agent: &TestAgent, rounds: u32) {
         }
         for n in 0..PORTS_PER_ROUND {
             assert_eq!(
-                port_state(agent, &name(n)),
-                Some(PortState::Up),
+                interface_state(agent, &name(n)),
+                Some(InterfaceState::Up),
                 "round {round}: {}",
                 agent.log()
             );
@@ -369,9 +376,12 @@ fn pods_and_routes_added_by_command_survive_restart() {
         }
         ra.start();
         wait_for("the pod", || {
-            port_state(&ra, "veth-app") == Some(PortState::Up)
+            interface_state(&ra, "veth-app") == Some(InterfaceState::Up)
         });
-        assert_eq!(port_state(&ra, "veth-gone"), Some(PortState::Down));
+        assert_eq!(
+            interface_state(&ra, "veth-gone"),
+            Some(InterfaceState::Down)
+        );
         for address in [far.v4(), far.v6(), web.v4()] {
             wait_for("the route", || app.namespace.ping(&address, 1, 56) == 1);
             assert_eq!(app.namespace.ping(&address, 3, 56), 3, "{address}");
@@ -392,7 +402,7 @@ fn pods_and_routes_added_by_command_survive_restart() {
     // The agent still watches for a restored pod's missing interface, and the pod can be removed.
     let _gone = bed.pod(&a, "gone", 44);
     wait_for("the late pod", || {
-        port_state(&ra, "veth-gone") == Some(PortState::Up)
+        interface_state(&ra, "veth-gone") == Some(InterfaceState::Up)
     });
     let (ok, output) = ra.command("pod del veth-gone");
     assert!(ok, "{output}");
@@ -404,11 +414,11 @@ fn pods_and_routes_added_by_command_survive_restart() {
     std::fs::write(&file, &text[..text.len() / 2]).expect("written");
     ra.start();
     wait_for("the added pod", || {
-        port_state(&ra, "veth-app") == Some(PortState::Up)
+        interface_state(&ra, "veth-app") == Some(InterfaceState::Up)
     });
-    assert_eq!(port_state(&ra, "veth-gone"), None);
+    assert_eq!(interface_state(&ra, "veth-gone"), None);
     wait_for("the file's pod", || {
-        port_state(&ra, "veth-web") == Some(PortState::Up)
+        interface_state(&ra, "veth-web") == Some(InterfaceState::Up)
     });
     assert!(ra.log().contains("is damaged"), "{}", ra.log());
     let aside = ra.directory.join(format!("{}.commands.damaged", ra.name));

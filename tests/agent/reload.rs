@@ -116,7 +116,10 @@ fn config_too_large_to_advertise_changes_nothing() {
     });
     let log = first.log();
     assert!(log.contains("announce fewer prefixes"), "{log}");
-    let ports = first.ports().ports;
-    assert!(ports.iter().any(|it| it.name == pod.interface), "{ports:?}");
+    let interfaces = first.interfaces().interfaces;
+    assert!(
+        interfaces.iter().any(|it| it.name == pod.interface),
+        "{interfaces:?}"
+    );
     second.await_routes(&[1]);
 }

@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::fs;
 
-use viaduct_api::ports::{Hook, PortState};
+use viaduct_api::interfaces::{Hook, InterfaceState};
 
 use crate::common::nftables::hold_first_write;
 use crate::common::{
@@ -18,11 +18,11 @@ fn underlay_problem(agent: &TestAgent) -> String {
 
 /// Returns the reason why a pod is down, or an empty string.
 fn pod_problem(agent: &TestAgent, name: &str) -> String {
-    agent.port(name).reason.unwrap_or_default()
+    agent.interface(name).reason.unwrap_or_default()
 }
 
 fn is_up(agent: &TestAgent, name: &str) -> bool {
-    agent.port(name).state == PortState::Up
+    agent.interface(name).state == InterfaceState::Up
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_missing_pod_does_not_affect_others() {
 #[test]
 fn af_xdp_mode_starts_with_an_mtu_too_large_for_the_workers() {
     let mut pair = NodePair::new(&AgentSetup {
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     });
     let streams = pair.streams();
@@ -102,7 +102,7 @@ fn af_xdp_mode_starts_with_an_mtu_too_large_for_the_workers() {
 fn xdp_setup() -> AgentSetup<'static> {
     AgentSetup {
         workers: LONG_HEARTBEAT,
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     }
 }
@@ -115,10 +115,10 @@ fn another_agents_tc_programs_are_reported_and_waited_out() {
     let a = bed.node(1, 1);
     let web = bed.pod(&a, "web", 2);
     let fast_path_setup = || AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         // The kernel fallback is also tagged with the node name, so the second agent would reject
         // it.
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         ..AgentSetup::default()
     };
     let mut owner = bed.agent_with(&a, &[&web], &[], &fast_path_setup());
@@ -153,7 +153,7 @@ fn another_agents_tc_programs_are_reported_and_waited_out() {
 #[test]
 fn foreign_xdp_program_is_reported_and_leaves_the_underlay_at_tc() {
     let mut pair = NodePair::new(&AgentSetup {
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     });
     let streams = pair.streams();
@@ -181,8 +181,8 @@ fn receive_queues_without_a_worker_are_reported() {
         workers: "count = 1",
         underlay: "queues = 1",
         // The tc programs get the other queue's packets.
-        slow_path: "on_exit = 'fail-closed'",
-        hooks: Some(TestAttachMode::AfXdp),
+        kernel_fallback: "on_exit = 'fail-closed'",
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&a, &[&web], &[], &setup);
@@ -201,7 +201,7 @@ fn renamed_interfaces_are_followed() {
     pair.await_agent_forwarding(&streams);
     let agent = &pair.agents[0];
     wait_for("the names", || {
-        agent.ports().ports.get(1).is_some_and(|pod| {
+        agent.interfaces().interfaces.get(1).is_some_and(|pod| {
             pod.interface.as_deref() == Some("ens-web0")
                 && pod.renamed_from.as_deref() == Some("veth-web")
         })
@@ -222,7 +222,7 @@ fn renamed_interfaces_are_followed() {
     // A restarted agent looks for the configured names.
     pair.agents[0].start();
     assert!(underlay_problem(&pair.agents[0]).contains("no such interface"));
-    let pod = pair.agents[0].port("veth-web");
+    let pod = pair.agents[0].interface("veth-web");
     assert!(pod.reason.expect("a reason").contains("does not exist"));
     assert!(pod.fix.expect("a fix").contains("if veth-web was renamed"));
     host.run("ip link set ens-web0 name veth-web");
@@ -297,8 +297,9 @@ fn sighup_during_startup_reloads_the_config() {
     drop(hold);
     assert_eq!(process.line(), "ready");
     wait_for("the pod of the changed file", || {
-        let mut ports = agent.ports().ports.into_iter();
-        ports.any(|port| port.name == "veth-late" && port.state == PortState::Up)
+        let mut interfaces = agent.interfaces().interfaces.into_iter();
+        interfaces
+            .any(|interface| interface.name == "veth-late" && interface.state == InterfaceState::Up)
     });
     process.signal("-TERM");
     process.wait_exit("the agent to stop");
@@ -396,7 +397,7 @@ fn commands_are_served_when_file_descriptors_run_out() {
     let setup = AgentSetup {
         workers: &format!("{LONG_HEARTBEAT}\nmax_pods = 64"),
         // tc mode needs too few file descriptors for this test.
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let mut agent = bed.agent_with(&a, &[&web], &[(2, &vtep_mac(2))], &setup);
@@ -416,8 +417,8 @@ fn commands_are_served_when_file_descriptors_run_out() {
     // The limit covers the descriptors reserved for commands, and some of the pods.
     agent.limit_files(open + 60);
     agent.start();
-    let pods = agent.ports().ports.into_iter().skip(1);
-    let reasons = pods.map(|port| port.reason.unwrap_or_default());
+    let pods = agent.interfaces().interfaces.into_iter().skip(1);
+    let reasons = pods.map(|interface| interface.reason.unwrap_or_default());
     let (down, up): (Vec<_>, Vec<_>) = reasons.partition(|reason| !reason.is_empty());
     assert!(up.len() > 5 && down.len() > 5, "{down:?}");
     assert!(

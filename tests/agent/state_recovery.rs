@@ -17,7 +17,11 @@ fn file(agent: &TestAgent, extension: &str) -> PathBuf {
 
 /// Returns the sorted names of the pods.
 fn pods(agent: &TestAgent) -> Vec<String> {
-    let names = agent.ports().ports.into_iter().map(|port| port.name);
+    let names = agent
+        .interfaces()
+        .interfaces
+        .into_iter()
+        .map(|interface| interface.name);
     let mut names: Vec<_> = names.filter(|it| it != "underlay").collect();
     names.sort();
     names

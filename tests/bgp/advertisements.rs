@@ -100,7 +100,7 @@ fn cordoned_nodes_are_a_last_resort_and_deleted_nodes_withdraw() {
     service(&hosts.bed, "web", 7, "Cluster");
     let setup = AgentSetup {
         more: &format!("{POOL}{}", peer("192.0.2.50", 65001, "")),
-        slow_path: "on_exit = 'remove'",
+        kernel_fallback: "on_exit = 'remove'",
         ..AgentSetup::default()
     };
     let mut cluster = hosts.start([], &setup);

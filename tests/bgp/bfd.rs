@@ -104,7 +104,7 @@ fn frr_over_ipv4() {
 }
 
 #[test]
-fn a_taken_port_routed_packets_and_removal_are_handled() {
+fn a_taken_pod_routed_packets_and_removal_are_handled() {
     let hosts = TopologyBuilder::<1>::new();
     let mut cluster =
         hosts.start_with_keys([], &keys("192.0.2.50").replace("bfd_profile =", "#bfd ="));

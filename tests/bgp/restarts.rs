@@ -23,7 +23,7 @@ fn peers_without_a_session_lose_their_routes() {
     let peer = peer("192.0.2.50", 65001, "");
     let setup = AgentSetup {
         more: &format!("{POOL}{peer}"),
-        slow_path: "on_exit = 'remove'",
+        kernel_fallback: "on_exit = 'remove'",
         ..AgentSetup::default()
     };
     let mut cluster = hosts.start([], &setup);

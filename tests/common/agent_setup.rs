@@ -27,13 +27,13 @@ pub struct AgentSetup<'a> {
     /// Lines for the `[ebpf]` configuration table.
     pub ebpf: &'a str,
     /// The attach mode of the eBPF programs. If it is `None`, the environment variable
-    /// `VIADUCT_TEST_HOOKS` selects the mode.
-    pub hooks: Option<TestAttachMode>,
+    /// `VIADUCT_TEST_MODE` selects the mode.
+    pub attach_mode: Option<TestAttachMode>,
     /// Whether the agent attaches its tc programs as clsact filters, as it does on a kernel without
     /// tcx.
     pub clsact: bool,
     /// Lines for the `[kernel_fallback]` configuration table.
-    pub slow_path: &'a str,
+    pub kernel_fallback: &'a str,
     /// Peers whose VTEP is an IPv6 address. All others use IPv4.
     pub over_v6: &'a [u8],
     /// Explicit VTEP addresses, by peer number.
@@ -99,13 +99,13 @@ impl Testbed {
             (None, Some(name)) => format!("{}-{name}", self.id),
             (None, None) => format!("{}-{n}", self.id),
         };
-        let max_ports = if setup.workers.contains("max_pods") {
+        let max_pods = if setup.workers.contains("max_pods") {
             ""
         } else {
             "max_pods = 16"
         };
         let hooks = setup
-            .hooks
+            .attach_mode
             .unwrap_or_else(TestAttachMode::from_env)
             .config_lines();
         // Without tcx, the agent must choose filters by itself.
@@ -115,7 +115,7 @@ impl Testbed {
             ""
         };
         let mut config = format!(
-            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{}\n[ebpf]\n{in_tc}\n{}\n{hooks}\n[workers]\n{}\n{max_ports}\n\
+            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{}\n[ebpf]\n{in_tc}\n{}\n{hooks}\n[workers]\n{}\n{max_pods}\n\
              [kernel_fallback]\n{}\n[runtime]\ndirectory = \"{}\"\nbpffs = \"{BPFFS}/{}\"\n\
              [[networks]]\nname = \"default\"\nvni = 1\nvtep_mac = \"{}\"\n\
              pod_prefixes = [\"10.244.{n}.0/24\", \"fd00:10:244:{n}::/64\"]\n\
@@ -123,7 +123,7 @@ impl Testbed {
             setup.underlay,
             setup.ebpf,
             setup.workers,
-            setup.slow_path,
+            setup.kernel_fallback,
             self.directory.path().display(),
             self.id,
             vtep_mac(n),

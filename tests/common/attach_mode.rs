@@ -5,10 +5,10 @@ use std::fs;
 use super::needs;
 
 /// Returns whether all agents attach their tc programs as clsact filters, because the kernel has
-/// no tcx or `VIADUCT_TEST_HOOKS` selects them.
+/// no tcx or `VIADUCT_TEST_MODE` selects them.
 pub fn clsact() -> bool {
     kernel_version() < [6, 6]
-        || std::env::var("VIADUCT_TEST_HOOKS").is_ok_and(|hooks| hooks == "clsact")
+        || std::env::var("VIADUCT_TEST_MODE").is_ok_and(|hooks| hooks == "clsact")
 }
 
 /// The attach mode of an agent's eBPF programs.
@@ -24,18 +24,18 @@ pub enum TestAttachMode {
 }
 
 impl TestAttachMode {
-    /// Returns the attach mode for tests that do not choose one. `VIADUCT_TEST_HOOKS` selects
+    /// Returns the attach mode for tests that do not choose one. `VIADUCT_TEST_MODE` selects
     /// `af-xdp` or `tc`. Any other value selects the default mode. The value `clsact`
     /// also selects the default mode, but with clsact filters instead of tcx links.
     pub fn from_env() -> Self {
-        match std::env::var("VIADUCT_TEST_HOOKS").as_deref() {
+        match std::env::var("VIADUCT_TEST_MODE").as_deref() {
             Ok("af-xdp") => Self::AfXdp,
             Ok("tc") => Self::Tc,
             _ => Self::FastPath,
         }
     }
 
-    /// Skips the test unless `VIADUCT_TEST_HOOKS` selects the default mode.
+    /// Skips the test unless `VIADUCT_TEST_MODE` selects the default mode.
     pub fn need_default() {
         needs::that(
             Self::from_env() == Self::FastPath,
@@ -43,7 +43,7 @@ impl TestAttachMode {
         );
     }
 
-    /// Skips the test unless `VIADUCT_TEST_HOOKS` selects a mode with the fast path.
+    /// Skips the test unless `VIADUCT_TEST_MODE` selects a mode with the fast path.
     pub fn need_fast_path() {
         needs::that(Self::from_env().has_fast_path(), "the fast path");
     }

@@ -115,7 +115,7 @@ impl Topology<3> {
             "route add local fd00:113::/64 dev lo",
         ]);
         let setup = AgentSetup {
-            slow_path: "masquerade = true",
+            kernel_fallback: "masquerade = true",
             more: &format!("services = true\n{more}"),
             ..AgentSetup::default()
         };

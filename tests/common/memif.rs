@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
-use viaduct_api::ports::Memif;
+use viaduct_api::interfaces::Memif;
 use viaduct_router::Tap;
 use viaduct_router::memif::{Client, ClientOptions};
 
@@ -156,9 +156,9 @@ fn bridge(mut client: Client, queues: usize, tap: &Tap, stopped: &PipeReader) {
 impl TestAgent {
     /// Returns the state of a pod's memif port.
     pub fn memif(&self, pod: &Pod) -> Memif {
-        let mut ports = self.ports().ports.into_iter();
-        let port = ports.find(|it| it.interface.as_ref() == Some(&pod.interface));
-        port.and_then(|it| it.memif).expect("a memif port")
+        let mut interfaces = self.interfaces().interfaces.into_iter();
+        let interface = interfaces.find(|it| it.interface.as_ref() == Some(&pod.interface));
+        interface.and_then(|it| it.memif).expect("a memif port")
     }
 
     /// Counts a pod's memif packets during `traffic`. Returns the leased ones and those on the

@@ -1,6 +1,6 @@
 //! A topology for tests of NAT on the fast path.
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use super::service_topology::{PODS, backend, write_service, write_slices};
 pub use super::service_topology::{SERVICE, set_endpoints};
@@ -69,10 +69,10 @@ impl Topology<3> {
         self.bed.manifest("policy.yaml", &policy);
         for ((agent, node), count) in self.agents.iter().zip(&self.nodes).zip([2, 1]) {
             wait_for("the policy", || {
-                let pods = agent.ports().ports.into_iter();
+                let pods = agent.interfaces().interfaces.into_iter();
                 let table = node.namespace.agent_table();
                 let mut rules = table.lines().filter(|it| !it.contains("10.244."));
-                pods.filter(|it| it.state == PortState::Kernel).count() == count
+                pods.filter(|it| it.state == InterfaceState::Kernel).count() == count
                     && rules.any(|it| it.contains(&format!(" {port}")))
             });
             agent.reload(|text| text);

@@ -3,9 +3,9 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use viaduct_api::drops::{DropVerdict, Drops};
+use viaduct_api::interfaces::{Interface, Interfaces, TrafficCounters};
 use viaduct_api::nodes::Nodes;
 use viaduct_api::peers::Peers;
-use viaduct_api::ports::{Port, Ports, TrafficCounters};
 use viaduct_api::routes::{RouteState, Routes};
 use viaduct_api::services::Services;
 use viaduct_api::status::{Status, Worker};
@@ -34,7 +34,7 @@ impl TestAgent {
         self.reply("status")
     }
 
-    pub fn ports(&self) -> Ports {
+    pub fn interfaces(&self) -> Interfaces {
         self.reply("ports")
     }
 
@@ -66,17 +66,17 @@ impl TestAgent {
 
     /// Returns the row for `name` in the output of `viaduct interfaces`. `name` is either `underlay` or
     /// the name of a pod interface. For packet and byte counts, see [`traffic`](Self::traffic).
-    pub fn port(&self, name: &str) -> Port {
-        let mut ports = self.ports().ports.into_iter();
-        let port = ports.find(|port| port.name == name);
-        port.unwrap_or_else(|| panic!("no port {name}"))
+    pub fn interface(&self, name: &str) -> Interface {
+        let mut interfaces = self.interfaces().interfaces.into_iter();
+        let interface = interfaces.find(|interface| interface.name == name);
+        interface.unwrap_or_else(|| panic!("no port {name}"))
     }
 
     /// Returns the traffic of the interface `name`, summed over the workers and the fast path.
     /// Unlike [`Port::total`], the sum excludes the kernel fallback.
     pub fn traffic(&self, name: &str) -> TrafficCounters {
-        let port = self.port(name);
-        let (workers, fast_path) = (port.workers, port.fast_path.forwarded);
+        let interface = self.interface(name);
+        let (workers, fast_path) = (interface.workers, interface.fast_path.forwarded);
         TrafficCounters {
             rx_packets: workers.rx_packets + fast_path.rx_packets,
             rx_bytes: workers.rx_bytes + fast_path.rx_bytes,
@@ -96,12 +96,15 @@ impl TestAgent {
     /// Waits until the packets in flight are processed, then asserts that the agent counted exactly
     /// one verdict for every packet. This check also runs when the `TestAgent` is dropped.
     pub fn assert_balanced(&self) {
-        let entered = |port: &Port| port.workers.rx_packets + port.originated;
-        let left = |port: &Port| port.workers.tx_packets + port.punts + port.drops;
+        let entered = |interface: &Interface| interface.workers.rx_packets + interface.originated;
+        let left = |interface: &Interface| {
+            interface.workers.tx_packets + interface.punts + interface.drops
+        };
         wait_for("received + originated = sent + punted + dropped", || {
             self.try_query("ports").is_none_or(|reply| {
-                let Ports { ports } = from_json(&reply);
-                ports.iter().map(entered).sum::<u64>() == ports.iter().map(left).sum::<u64>()
+                let Interfaces { interfaces } = from_json(&reply);
+                interfaces.iter().map(entered).sum::<u64>()
+                    == interfaces.iter().map(left).sum::<u64>()
             })
         });
     }

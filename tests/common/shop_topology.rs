@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use viaduct_api::flows::{FlowRecord, Flows};
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use super::{
     AgentSetup, LONG_HEARTBEAT, Process, TestAgent, TestAttachMode, Topology, TopologyBuilder,
@@ -16,18 +16,18 @@ impl Topology<3> {
     /// Starts two nodes with Services and policies, in the attach mode `hooks`. `veth-web` and
     /// `veth-db` are on the first node, `veth-far` on the second. `more` holds extra tables for the
     /// agents' configuration.
-    pub fn shop(hooks: TestAttachMode, more: &str) -> Self {
-        Self::start_shop(hooks, more, "")
+    pub fn shop(attach_mode: TestAttachMode, more: &str) -> Self {
+        Self::start_shop(attach_mode, more, "")
     }
 
     /// Like [`shop`](Self::shop), with agents that use [`LONG_HEARTBEAT`].
-    pub fn shop_with_long_heartbeat(hooks: TestAttachMode) -> Self {
-        Self::start_shop(hooks, "", LONG_HEARTBEAT)
+    pub fn shop_with_long_heartbeat(attach_mode: TestAttachMode) -> Self {
+        Self::start_shop(attach_mode, "", LONG_HEARTBEAT)
     }
 
-    fn start_shop(hooks: TestAttachMode, more: &str, workers: &str) -> Self {
+    fn start_shop(attach_mode: TestAttachMode, more: &str, workers: &str) -> Self {
         let setup = AgentSetup {
-            hooks: Some(hooks),
+            attach_mode: Some(attach_mode),
             workers,
             more: &format!("services = true\npolicies = true\n{more}"),
             ..AgentSetup::default()
@@ -52,8 +52,10 @@ impl Topology<3> {
         );
         self.bed.manifest("policy.yaml", &policy);
         wait_for("the policy", || {
-            let ports = self.agents[0].ports().ports;
-            ports.iter().any(|port| port.state == PortState::Kernel)
+            let interfaces = self.agents[0].interfaces().interfaces;
+            interfaces
+                .iter()
+                .any(|interface| interface.state == InterfaceState::Kernel)
         });
     }
 }

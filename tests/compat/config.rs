@@ -121,9 +121,9 @@ fn single_node(config: &Config) {
     assert_eq!(list(&pod.addresses), "10.244.1.2 fd00:10:244:1::2");
     assert_eq!(config.runtime.directory.to_str(), Some("/run/viaduct"));
     assert_eq!(config.runtime.bpffs.to_str(), Some("/sys/fs/bpf/viaduct"));
-    assert_eq!(config.slow_path.device, "viaduct.1");
-    assert_eq!(config.slow_path.on_exit, OnExit::Kernel);
-    assert!(config.slow_path.enabled && !config.slow_path.masquerade);
+    assert_eq!(config.kernel_fallback.device, "viaduct.1");
+    assert_eq!(config.kernel_fallback.on_exit, OnExit::Kernel);
+    assert!(config.kernel_fallback.enabled && !config.kernel_fallback.masquerade);
     assert!(config.gossip.is_none() && config.kubernetes.is_none());
 }
 
@@ -203,7 +203,7 @@ fn every_key(example: &str) {
 fn demo_node(config: &Config, n: u8, letter: char) {
     assert_eq!(config.node.name, format!("demo-{letter}"));
     assert_eq!(config.underlay.interface, "eth0");
-    assert_eq!((config.workers.count, config.workers.max_ports), (1, 16));
+    assert_eq!((config.workers.count, config.workers.max_pods), (1, 16));
     let own = format!("10.244.{n}.0/24 fd00:10:244:{n}::/64");
     assert_network(config, &own, DUAL_STACK);
     let gossip = config.gossip.as_ref().expect("[gossip]");
@@ -241,7 +241,7 @@ fn daemon_set(config: &Config) {
         flannel: false,
     };
     assert_eq!(config.kubernetes, Some(in_cluster));
-    assert!(config.slow_path.masquerade && !config.services);
+    assert!(config.kernel_fallback.masquerade && !config.services);
     assert!(config.policies);
     let metrics = config.metrics.as_ref().expect("[metrics]");
     assert_eq!(list(&metrics.listen), "[::]:7951");

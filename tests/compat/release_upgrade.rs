@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use super::config::convert;
 use crate::common::{
@@ -81,7 +81,7 @@ fn a_node_with_xsk_pods_or_an_xdp_underlay_keeps_its_connections() {
 fn a_limited_pod_without_the_fallback_keeps_its_connections_and_its_limit() {
     let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
     let mut pair = NodePair::new(&AgentSetup {
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         program: Some(&released),
         ..AgentSetup::default()
     });
@@ -165,10 +165,10 @@ fn assert_upgrade_keeps_connections(ebpf: &str, underlay: &str) {
         agent.start();
         wait_for("the pod to be attached", || {
             agent
-                .ports()
-                .ports
+                .interfaces()
+                .interfaces
                 .iter()
-                .any(|it| it.state == PortState::Kernel)
+                .any(|it| it.state == InterfaceState::Kernel)
         });
         check();
     }

@@ -38,7 +38,7 @@ fn raise_switch_limit(node: &Node) {
 fn packets_above_64_kb_stay_on_the_fast_path() {
     for underlay in ["big_tcp = true", "big_tcp = true\nrouting = 'auto'"] {
         let setup = AgentSetup {
-            hooks: Some(TestAttachMode::FastPath),
+            attach_mode: Some(TestAttachMode::FastPath),
             workers: LONG_HEARTBEAT,
             underlay,
             ..AgentSetup::default()

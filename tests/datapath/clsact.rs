@@ -124,7 +124,7 @@ fn restart_switches_between_clsact_and_tcx() {
 fn containers_start_with_filters_then_get_tcx_links() {
     let mut bed = Testbed::new();
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     };
     let (node, agent) = one_agent_with(&mut bed, &setup);
@@ -162,9 +162,11 @@ fn containers_start_with_filters_then_get_tcx_links() {
     let to = &addresses(&results[0])[0];
     let last = interfaces.last().expect("twelve");
     let fast_path_packets = || {
-        let ports = agent.ports().ports;
-        let port = ports.iter().find(|it| it.interface.as_ref() == Some(last));
-        port.expect("its row").fast_path.forwarded.rx_packets
+        let endpoints = agent.interfaces().interfaces;
+        let interface = endpoints
+            .iter()
+            .find(|it| it.interface.as_ref() == Some(last));
+        interface.expect("its row").fast_path.forwarded.rx_packets
     };
     let assert_forwarded = || {
         let before = fast_path_packets();

@@ -146,8 +146,16 @@ fn pmtud_works_and_ipv4_without_df_is_fragmented() {
     // directions.
     let output = ping_output(&web, 5, &format!("-M dont -s 1472 {}", far.v4()));
     assert_eq!(output.matches(" 1 received").count(), 5, "{output}");
-    assert_eq!(ra.port("veth-web").originated, 5, "one more fragment each");
-    assert_eq!(rb.port("veth-web").originated, 5, "one more fragment each");
+    assert_eq!(
+        ra.interface("veth-web").originated,
+        5,
+        "one more fragment each"
+    );
+    assert_eq!(
+        rb.interface("veth-web").originated,
+        5,
+        "one more fragment each"
+    );
     // The pod fragments these packets, and the workers fragment them again.
     let output = ping_output(&web, 5, &format!("-M dont -s 4000 {}", far.v4()));
     assert_eq!(output.matches(" 1 received").count(), 5, "{output}");
@@ -175,7 +183,7 @@ fn packets_for_unmanaged_pod_are_punted_to_kernel() {
     assert_eq!(web.namespace.ping(&other.v4(), 5, 56), 5);
     assert_eq!(web.namespace.ping(&other.v6(), 5, 56), 5);
     web.tcp(&other, &other.v4(), 100_000);
-    assert!(agent.port("veth-web").punts > 15);
+    assert!(agent.interface("veth-web").punts > 15);
     let drops = agent.drops().drops;
     assert_eq!(drops[0].verdict, DropVerdict::Punted, "{drops:?}");
     assert_eq!(drops[0].reason, "no-route", "{drops:?}");
@@ -226,7 +234,7 @@ fn unassigned_cluster_address_is_unreachable() {
         if state == "running" {
             assert_eq!(agent.dropped("no-route"), 0);
             // The last ICMP error may arrive before its punt is counted.
-            wait_for("four punts", || agent.port("veth-web").punts >= 4);
+            wait_for("four punts", || agent.interface("veth-web").punts >= 4);
             agent.kill();
         }
     }

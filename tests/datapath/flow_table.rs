@@ -39,7 +39,7 @@ impl Cluster {
     fn start_with(program: Option<&str>, environment: &[(&str, &str)]) -> Self {
         let setup = AgentSetup {
             more: "services = true\npolicies = true\nsocket_lb = false",
-            hooks: Some(TestAttachMode::FastPath),
+            attach_mode: Some(TestAttachMode::FastPath),
             program,
             environment,
             ..AgentSetup::default()

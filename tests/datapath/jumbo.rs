@@ -15,20 +15,25 @@ fn set_underlay_mtu(node: &Node, mtu: u32) {
     }
 }
 
-fn jumbo_pair(hooks: TestAttachMode) -> NodePair {
-    pair_with(hooks, UNDERLAY_MTU, 1)
+fn jumbo_pair(attach_mode: TestAttachMode) -> NodePair {
+    pair_with(attach_mode, UNDERLAY_MTU, 1)
 }
 
 /// Builds a pair with this underlay MTU. Each pod has a queue for each of the `workers`, and the
 /// underlay has one queue.
-fn pair_with(hooks: TestAttachMode, mtu: u32, workers: u8) -> NodePair {
-    pair_with_fallback(hooks, mtu, workers, "")
+fn pair_with(attach_mode: TestAttachMode, mtu: u32, workers: u8) -> NodePair {
+    pair_with_fallback(attach_mode, mtu, workers, "")
 }
 
-fn pair_with_fallback(hooks: TestAttachMode, mtu: u32, workers: u8, slow_path: &str) -> NodePair {
+fn pair_with_fallback(
+    attach_mode: TestAttachMode,
+    mtu: u32,
+    workers: u8,
+    kernel_fallback: &str,
+) -> NodePair {
     let setup = AgentSetup {
-        slow_path,
-        hooks: Some(hooks),
+        kernel_fallback,
+        attach_mode: Some(attach_mode),
         workers: &format!("count = {workers}\n{LONG_HEARTBEAT}"),
         ..AgentSetup::default()
     };

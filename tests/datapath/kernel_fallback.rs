@@ -45,7 +45,7 @@ fn host_traffic_takes_the_kernel_fallback() {
         "to the other node, which replies over VXLAN"
     );
     assert_eq!(ra.traffic("veth-web").rx_packets, workers, "no worker");
-    assert_eq!(ra.port("underlay").drops, 0);
+    assert_eq!(ra.interface("underlay").drops, 0);
     far.namespace.run("ip route get 10.244.1.2");
     web.tcp(far, &far.v4(), 100_000);
     ra.assert_balanced();
@@ -164,7 +164,7 @@ fn clean_stop_keeps_forwarding_and_cleanup_removes_everything() {
 #[test]
 fn on_exit_remove_leaves_nothing_after_a_clean_stop() {
     let mut pair = NodePair::new(&AgentSetup {
-        slow_path: "on_exit = \"remove\"",
+        kernel_fallback: "on_exit = \"remove\"",
         ..AgentSetup::default()
     });
     // The next agent must also remove the eBPF programs of a killed predecessor.

@@ -145,7 +145,7 @@ fn tcp_passes_inside_pods_own_tunnels() {
 fn pings_do_not_hide_a_tunnel_from_the_workers() {
     let pair = NodePair::new(&AgentSetup {
         workers: LONG_HEARTBEAT,
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     });
     let [web, far] = &pair.pods;
@@ -170,7 +170,7 @@ fn a_tunnel_reaches_a_service() {
     for mode in [TestAttachMode::FastPath, TestAttachMode::AfXdp] {
         let cluster = Topology::nat_with(&AgentSetup {
             workers: LONG_HEARTBEAT,
-            hooks: Some(mode),
+            attach_mode: Some(mode),
             more: SERVICES,
             ..AgentSetup::default()
         });

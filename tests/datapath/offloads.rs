@@ -54,11 +54,11 @@ impl OffloadRig {
     /// number of packets that the fast path forwarded.
     fn with_agent<T>(
         &mut self,
-        hooks: TestAttachMode,
+        attach_mode: TestAttachMode,
         work: impl Fn(&Self, &TestAgent) -> T,
     ) -> (T, u64) {
         let setup = AgentSetup {
-            hooks: Some(hooks),
+            attach_mode: Some(attach_mode),
             workers: LONG_HEARTBEAT,
             ..AgentSetup::default()
         };
@@ -69,8 +69,8 @@ impl OffloadRig {
             .agent_with(&self.node, &[&self.web], &peers, &setup);
         agent.await_first_route();
         let over_quota = || -> u64 {
-            let ports = agent.ports().ports;
-            ports.iter().map(|it| it.fast_path.over_quota).sum()
+            let interfaces = agent.interfaces().interfaces;
+            interfaces.iter().map(|it| it.fast_path.over_quota).sum()
         };
         let mut outcome = None;
         // The upcall quota fills while the worker stalls.

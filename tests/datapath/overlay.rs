@@ -1,7 +1,7 @@
 //! Basic overlay tests: pods exchange traffic within and between nodes, through real agents and
 //! kernels.
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{
     self, AgentSetup, LONG_HEARTBEAT, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for,
@@ -50,7 +50,7 @@ fn two_nodes(workers: &str, queues: u8) {
     assert_eq!(web.namespace.ping(&dns.v6(), 5, 56), 5, "pods of one node");
     web.tcp(&dns, &dns.v4(), 1_000_000);
     assert!(ra.traffic("veth-dns").tx_packets >= 10, "by the workers");
-    assert_eq!(ra.port("underlay").drops, 0);
+    assert_eq!(ra.interface("underlay").drops, 0);
     ra.assert_balanced();
     rb.assert_balanced();
 }
@@ -77,11 +77,11 @@ fn the_last_of_many_idle_pods_receives() {
     let (first, last) = (&pods[0], &pods[13]);
     assert_eq!(last.namespace.ping(&first.v4(), 20, 56), 20);
     last.tcp(first, &first.v4(), 1_000_000);
-    for port in agent.ports().ports {
+    for interface in agent.interfaces().interfaces {
         assert_eq!(
-            port.sockets.map(|it| it.fill_ring_empty),
+            interface.sockets.map(|it| it.fill_ring_empty),
             Some(0),
-            "{port:?}"
+            "{interface:?}"
         );
     }
     assert!(agent.traffic("veth-p15").rx_packets > 100, "by the worker");
@@ -120,7 +120,7 @@ fn node_stays_reachable_and_cleanup_restores_it() {
     };
     let before = a.namespace.run("ethtool -k eth0");
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         underlay: "xdp = 'native'",
         ..AgentSetup::default()
     };
@@ -171,11 +171,11 @@ fn restarted_pod_is_reattached_without_leaking_frames() {
     for round in 0..5 {
         a.namespace.run("ip link delete veth-web");
         wait_for("the port to go down", || {
-            agent.port("veth-web").state == PortState::Down
+            agent.interface("veth-web").state == InterfaceState::Down
         });
         web.plug(&a);
         wait_for("the port to come back", || {
-            agent.port("veth-web").state == PortState::Up
+            agent.interface("veth-web").state == InterfaceState::Up
         });
         for address in [web.v4(), web.v6()] {
             // The pod may query its gateway before that is up, and retries a second later.

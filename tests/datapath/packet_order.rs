@@ -11,7 +11,7 @@ fn flow_stays_ordered_across_route_changes() {
     // two CPUs can be reordered in the veths between the nodes, on any datapath.
     let workers = format!("count = 1\ncpus = [{}]", last_cpu());
     let pair = NodePair::new(&AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         workers: &workers,
         ..AgentSetup::default()
     });

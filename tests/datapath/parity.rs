@@ -129,7 +129,7 @@ fn expected_payloads(pair: &NodePair) -> Vec<String> {
 fn workers_and_kernel_deliver_the_same_packets() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let expected = expected_payloads(&pair);
-    let punted = pair.agents[0].port("veth-web").punts;
+    let punted = pair.agents[0].interface("veth-web").punts;
     let agent = &pair.agents[0];
     // The kernel drops a stalled worker's packets, so the worker does not count them.
     wait_for("the workers to count each kind of drop", || {
@@ -148,7 +148,7 @@ fn workers_and_kernel_deliver_the_same_packets() {
         TestAttachMode::Tc => agent.dropped("bad-outer-checksum"),
     };
     assert!(bad_checksums > 0);
-    assert_eq!(agent.port("veth-web").punts, punted);
+    assert_eq!(agent.interface("veth-web").punts, punted);
     for agent in &mut pair.agents {
         agent.kill();
     }

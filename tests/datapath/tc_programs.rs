@@ -2,7 +2,7 @@
 //! outlive the agent.
 
 use serde_json::Value;
-use viaduct_api::ports::Hook;
+use viaduct_api::interfaces::Hook;
 
 use crate::common::{
     self, AgentSetup, LONG_HEARTBEAT, Namespace, NodePair, PYTHON, Pod, TestAgent, TestAttachMode,
@@ -11,15 +11,18 @@ use crate::common::{
 
 fn fast_path_setup() -> AgentSetup<'static> {
     AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     }
 }
 
 /// Returns the packets received on a port, as `[fast path, workers]`.
 fn rx_by_datapath(agent: &TestAgent, name: &str) -> [u64; 2] {
-    let port = agent.port(name);
-    [port.fast_path.forwarded.rx_packets, port.workers.rx_packets]
+    let interface = agent.interface(name);
+    [
+        interface.fast_path.forwarded.rx_packets,
+        interface.workers.rx_packets,
+    ]
 }
 
 /// Returns a sorted list of interface names on the first node. The list has the upcall veths, which
@@ -93,7 +96,7 @@ fn offloaded_packets_bypass_workers(pair: &NodePair) {
             assert!(fast_path > 2_500, "{port}: {fast_path} by the fast path");
             assert_eq!(workers, 0, "{port}");
         }
-        assert_eq!(agent.port("veth-web").drops, 0);
+        assert_eq!(agent.interface("veth-web").drops, 0);
     }
     assert_eq!(
         pair.kernel_packets(),
@@ -161,7 +164,7 @@ fn exception_packets_go_to_workers() {
 #[test]
 fn workers_forward_everything_without_fast_path() {
     let pair = NodePair::new(&AgentSetup {
-        hooks: Some(TestAttachMode::Tc),
+        attach_mode: Some(TestAttachMode::Tc),
         workers: LONG_HEARTBEAT,
         ..AgentSetup::default()
     });
@@ -190,9 +193,9 @@ fn pod_attach_mode_switches_on_reload() {
     let [web, far] = &pair.pods;
     let agent = &pair.agents[0];
     let hook = || {
-        let mut ports = agent.ports().ports.into_iter();
-        let port = ports.find(|port| port.name == "veth-web")?;
-        port.device.map(|device| device.hook)
+        let mut interfaces = agent.interfaces().interfaces.into_iter();
+        let interface = interfaces.find(|interface| interface.name == "veth-web")?;
+        interface.device.map(|device| device.hook)
     };
     assert_eq!(hook(), Some(Hook::Tc));
     let own = "interface = \"veth-web\"";
@@ -339,7 +342,7 @@ fn withdrawn_route_leaves_fast_path() {
 fn fail_closed_drops_offloaded_traffic() {
     let mut pair = NodePair::new(&AgentSetup {
         workers: LONG_HEARTBEAT,
-        slow_path: "on_exit = \"fail-closed\"",
+        kernel_fallback: "on_exit = \"fail-closed\"",
         ..fast_path_setup()
     });
     let passes = |pair: &NodePair| {

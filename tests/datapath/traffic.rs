@@ -85,7 +85,7 @@ fn many_flows_use_every_worker_and_underlay_queue() {
         workers: &workers,
         // Generic XDP would get all packets on the first queue.
         underlay: "xdp = 'native'",
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     };
     let pair = NodePair::with_queues(&setup, 2, 2, |_| {});

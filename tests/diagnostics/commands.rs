@@ -382,13 +382,13 @@ fn drops_lists_socket_and_ebpf_drops() {
 
 /// Overflows the receive queue of a stalled worker, and asserts that the excess packets are
 /// reported with `verdict`.
-fn overflow_stalled_worker(hooks: TestAttachMode, verdict: DropVerdict) {
+fn overflow_stalled_worker(attach_mode: TestAttachMode, verdict: DropVerdict) {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
     let pod = bed.pod(&node, "web", 2);
     let setup = AgentSetup {
         workers: "count = 1\nheartbeat_timeout_ms = 60000",
-        hooks: Some(hooks),
+        attach_mode: Some(attach_mode),
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[&pod], &[(2, &vtep_mac(2))], &setup);

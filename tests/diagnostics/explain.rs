@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use viaduct_api::drops::{DropVerdict, Drops};
 use viaduct_api::explain::{ExplainedDatapath, Explanation, LbMechanism, PacketVerdict, StepKind};
-use viaduct_api::ports::{PortState, Ports};
+use viaduct_api::interfaces::{InterfaceState, Interfaces};
 use viaduct_api::status::Status;
 use viaduct_encap::checksum;
 
@@ -184,8 +184,11 @@ fn send(from: &Namespace, report: &Explanation) {
 /// Returns a port's counters: the packets received by the fast path and by the workers, and the
 /// packets that the workers dropped or punted, by reason.
 fn counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
-    let Ports { ports } = query(agent, "ports");
-    let it = ports.iter().find(|it| it.name == port).expect("the port");
+    let Interfaces { interfaces } = query(agent, "ports");
+    let it = interfaces
+        .iter()
+        .find(|it| it.name == port)
+        .expect("the port");
     let mut counts = BTreeMap::from([
         ("fast path".to_owned(), it.fast_path.forwarded.rx_packets),
         ("worker".to_owned(), it.workers.rx_packets),
@@ -420,10 +423,10 @@ fn policies_and_services_are_explained() {
 
     cluster.bed.manifest("policy.yaml", &deny_all_ingress("db"));
     wait_for("the policy to hold", || {
-        let Ports { ports } = query(router, "ports");
-        ports
+        let Interfaces { interfaces } = query(router, "ports");
+        interfaces
             .iter()
-            .any(|it| it.name == "veth-db" && it.state == PortState::Kernel)
+            .any(|it| it.name == "veth-db" && it.state == InterfaceState::Kernel)
     });
     let closed = explain(router, "--from web --to db --dport 8080");
     assert_verdict(&closed, PacketVerdict::Refused, None);

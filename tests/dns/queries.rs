@@ -21,13 +21,13 @@ struct DnsRig {
     _server: Server,
 }
 
-fn start_agent(bed: &mut Testbed, node: &Node, pods: &[&Pod], slow_path: &str) -> TestAgent {
+fn start_agent(bed: &mut Testbed, node: &Node, pods: &[&Pod], kernel_fallback: &str) -> TestAgent {
     let more = format!(
         "[kubernetes]\nmanifests = \"{}\"\nservices = true\n[dns]\nupstreams = [\"192.0.2.250\"]\n",
         bed.manifests().display()
     );
     let setup = AgentSetup {
-        slow_path,
+        kernel_fallback,
         more: &more,
         ..AgentSetup::default()
     };
@@ -43,7 +43,7 @@ fn query_count(agent: &TestAgent, outcome: &str) -> u64 {
 
 impl DnsRig {
     /// Builds the topology. `prepare` runs on the node before its agent starts.
-    fn new(slow_path: &str, prepare: impl Fn(&Node)) -> Self {
+    fn new(kernel_fallback: &str, prepare: impl Fn(&Node)) -> Self {
         let mut bed = Testbed::new();
         let node = bed.node(1, 1);
         let (app, dns_pod) = (bed.pod(&node, "app", 2), bed.pod(&node, "dns", 3));
@@ -68,7 +68,7 @@ impl DnsRig {
         );
         prepare(&node);
         let server = address_echo_server(&dns_pod.namespace);
-        let agent = start_agent(&mut bed, &node, &[&app, &dns_pod], slow_path);
+        let agent = start_agent(&mut bed, &node, &[&app, &dns_pod], kernel_fallback);
         Self {
             bed,
             node,

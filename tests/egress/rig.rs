@@ -38,7 +38,7 @@ pub(super) const POOL: &str = "services = true\n[[load_balancer.pools]]\nname = 
 pub(super) fn setup(more: &str) -> AgentSetup<'_> {
     AgentSetup {
         workers: LONG_HEARTBEAT,
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         environment: SHORT_TIMERS,
         more,
         ..AgentSetup::default()

@@ -112,7 +112,7 @@ fn pair_without_dnat(hooks: &str) -> (NodePair, Wire) {
                 "[kubernetes]\nmanifests = '{}'\npolicies = false",
                 manifests.display()
             ),
-            hooks: Some(TestAttachMode::Tc),
+            attach_mode: Some(TestAttachMode::Tc),
             ..fast_path()
         };
         static_agent(bed, node, &[pod], &[3 - node.n], &setup)
@@ -307,7 +307,7 @@ fn masqueraded_packets_reach_other_nodes_if_the_kernel_prefers_another_source() 
         ]);
         let setup = AgentSetup {
             underlay: &format!("address = '192.0.2.{n}'\naddress6 = 'fd00:99::{n}'"),
-            slow_path: "masquerade = true",
+            kernel_fallback: "masquerade = true",
             ..fast_path()
         };
         static_agent(bed, node, &[pod], &[3 - n], &setup)
@@ -354,7 +354,7 @@ fn a_pod_reaches_another_host_over_a_second_nic_with_an_unlisted_address() {
     hosts.internal_ips[0].push("198.51.100.1".into());
     hosts.internal_ips[1].push("198.51.100.2".into());
     let setup = AgentSetup {
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..fast_path()
     };
     let cluster = hosts.start([(1, "app"), (2, "far")], &setup);

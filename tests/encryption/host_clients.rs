@@ -153,7 +153,7 @@ fn a_host_port_is_advertised_to_the_nodes_of_manifests() {
 #[test]
 fn a_host_port_is_advertised_to_static_peers_through_the_tunnel() {
     let setup = AgentSetup {
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..fast_path()
     };
     let (mut pair, wire) = static_pair(&setup);
@@ -222,7 +222,7 @@ fn a_host_port_in_the_annotation_is_encrypted_over_a_second_nic() {
         hosts.internal_ips[index].push(address);
     }
     let setup = AgentSetup {
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..fast_path()
     };
     let mut cluster = hosts.start([(1, "app")], &setup);

@@ -34,7 +34,7 @@ pub(super) fn install_key(bed: &Testbed, n: u8) {
 /// Returns the default setup. The underlay must use tc, whatever mode the other tests run in.
 pub(super) fn fast_path() -> AgentSetup<'static> {
     AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     }
 }

@@ -162,7 +162,7 @@ fn an_ipv6_underlay_is_encrypted() {
 #[test]
 fn packets_from_af_xdp_workers_are_encrypted() {
     let (mut pair, wire) = static_pair(&AgentSetup {
-        hooks: Some(TestAttachMode::Tc),
+        attach_mode: Some(TestAttachMode::Tc),
         ..fast_path()
     });
     exchange(&pair);

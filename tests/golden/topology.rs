@@ -223,7 +223,7 @@ fn agents(bed: &Testbed, nodes: &[Node; 3], pods: &[Vec<Pod>; 2]) -> [TestAgent;
     let start = |node, pods: &[Pod], underlay, more: String| {
         let setup = AgentSetup {
             underlay,
-            hooks: Some(TestAttachMode::FastPath),
+            attach_mode: Some(TestAttachMode::FastPath),
             more: &more,
             ..AgentSetup::default()
         };

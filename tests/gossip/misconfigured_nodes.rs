@@ -415,7 +415,7 @@ fn a_clone_stops_its_wireguard_handshakes() {
     let pod = bed.pod(&nodes[0], "web", 2);
     let keys = bed.directory.path().display();
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         more: &format!("{}[encryption]\nstate = '{keys}'\n", bed.gossip(1, CLUSTER)),
         ..AgentSetup::default()
     };

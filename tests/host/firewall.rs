@@ -14,7 +14,7 @@ use crate::common::{
 
 /// Returns the nftables set element that pairs the `web` pod's interface with its MAC.
 fn mac_of_web(agent: &TestAgent) -> String {
-    let mac = agent.port("veth-web").mac.expect("the pod is up");
+    let mac = agent.interface("veth-web").mac.expect("the pod is up");
     format!("\"veth-web\" . {mac}")
 }
 

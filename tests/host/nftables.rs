@@ -56,7 +56,7 @@ impl Site {
         );
         let setup = AgentSetup {
             workers: "count = 1",
-            slow_path: "masquerade = true",
+            kernel_fallback: "masquerade = true",
             more: &more,
             environment,
             ..AgentSetup::default()

@@ -180,9 +180,9 @@ fn pod_cidrs_and_pod_names_come_from_objects() {
         &(bed.dual_stack_node(1, VtepAnnotation::Absent) + &object),
     );
     let mut agent = bed.cluster_agent(&node, &[&pod], None);
-    let port = agent.port(&pod.interface);
-    assert_eq!(port.pod.as_deref(), Some("shop/web-7"));
-    assert_eq!(port.labels.expect("labels")["app"], "web");
+    let interface = agent.interface(&pod.interface);
+    assert_eq!(interface.pod.as_deref(), Some("shop/web-7"));
+    assert_eq!(interface.labels.expect("labels")["app"], "web");
     // No node has this address.
     wait_for("a worker to count the packet", || {
         assert_eq!(pod.namespace.ping("10.244.7.7", 1, 56), 0);

@@ -6,7 +6,7 @@
 
 use std::fs;
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{
     self, AgentSetup, CLUSTER, DocExample, DocPage, LONG_HEARTBEAT, Namespace, PYTHON, Pod,
@@ -268,14 +268,14 @@ fn faults_of_pods_are_found() {
         ..AgentSetup::default()
     };
     let a = bed.agent_with(&node, &[&pods[0], &pods[1]], &[], &setup);
-    let await_state = |pod: &Pod, state: PortState| {
+    let await_state = |pod: &Pod, state: InterfaceState| {
         common::wait_for(&format!("{} to be {state}", pod.interface), || {
-            let mut ports = a.ports().ports.into_iter();
-            ports.any(|it| it.interface.as_ref() == Some(&pod.interface) && it.state == state)
+            let mut interfaces = a.interfaces().interfaces.into_iter();
+            interfaces.any(|it| it.interface.as_ref() == Some(&pod.interface) && it.state == state)
         });
     };
-    await_state(&pods[0], PortState::Up);
-    await_state(&pods[1], PortState::Kernel);
+    await_state(&pods[0], InterfaceState::Up);
+    await_state(&pods[1], InterfaceState::Kernel);
     let [nowhere, spoofed, denied, no_endpoints] = POD_FAULTS;
     await_documented_output(nowhere, &a);
     await_documented_output(denied, &a);

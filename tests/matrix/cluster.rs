@@ -43,7 +43,7 @@ pub(super) fn program() -> String {
 impl Combination {
     pub(super) fn agent_setup(self) -> AgentSetup<'static> {
         AgentSetup {
-            hooks: Some(match self.attachment() {
+            attach_mode: Some(match self.attachment() {
                 Attachment::Tc => TestAttachMode::FastPath,
                 Attachment::NoFastPath => TestAttachMode::Tc,
                 Attachment::AfXdp => TestAttachMode::AfXdp,
@@ -54,7 +54,7 @@ impl Combination {
                 (_, PodKind::BigTcp) => "big_tcp = true",
                 _ => "",
             },
-            slow_path: match self.host() {
+            kernel_fallback: match self.host() {
                 Host::NoMasquerade => "",
                 _ => "masquerade = true",
             },

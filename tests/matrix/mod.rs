@@ -115,7 +115,7 @@ fn only_the_listed_pairs_are_rejected() {
     let with_big_tcp = |it| [it, Combination::parse(&format!("{it},big-tcp"))];
     for combination in Combination::product(3).into_iter().flat_map(with_big_tcp) {
         let setup = combination.agent_setup();
-        let hooks = setup.hooks.expect("a mode").config_lines();
+        let hooks = setup.attach_mode.expect("a mode").config_lines();
         let encryption = if combination.tunnel() == Tunnel::Encrypted {
             "[encryption]"
         } else {

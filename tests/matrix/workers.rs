@@ -47,12 +47,12 @@ impl Cluster {
 
     /// Returns the packets that workers have received from each of `pods`, and sent to it.
     fn worker_packets(&self, pods: [&str; 2]) -> [[u64; 2]; 2] {
-        let nodes = self.topology.agents.each_ref().map(TestAgent::ports);
+        let nodes = self.topology.agents.each_ref().map(TestAgent::interfaces);
         pods.map(|pod| {
             let interface = &self.topology.pods[pod_index(pod)].interface;
-            let mut ports = nodes[usize::from(node_of(pod)) - 1].ports.iter();
-            let port = ports.find(|it| it.interface.as_ref() == Some(interface));
-            let counters = port.expect("the pod's interface").workers;
+            let mut interfaces = nodes[usize::from(node_of(pod)) - 1].interfaces.iter();
+            let endpoint = interfaces.find(|it| it.interface.as_ref() == Some(interface));
+            let counters = endpoint.expect("the pod's interface").workers;
             [counters.rx_packets, counters.tx_packets]
         })
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::process::Stdio;
 
-use viaduct_api::ports::{Ports, TrafficCounters};
+use viaduct_api::interfaces::{Interfaces, TrafficCounters};
 
 use crate::common::{
     AgentSetup, Namespace, NodePair, Process, TestAgent, Testbed, needs, vtep_mac, wait_for,
@@ -65,12 +65,12 @@ const COUNTERS: [(&str, &str, Counter); 4] = [
 
 /// Sums one counter of `viaduct interfaces` over all pods if `is_pod` is true, and otherwise reads it
 /// for the underlay. Returns the totals as `[fast path, workers]`.
-fn port_totals(ports: &Ports, counter: Counter, is_pod: bool) -> [u64; 2] {
-    let ports = ports.ports.iter();
+fn interface_totals(interfaces: &Interfaces, counter: Counter, is_pod: bool) -> [u64; 2] {
+    let interfaces = interfaces.interfaces.iter();
     let mut sums = [0, 0];
-    for port in ports.filter(|port| (port.name != "underlay") == is_pod) {
-        sums[0] += counter(port.fast_path.forwarded);
-        sums[1] += counter(port.workers);
+    for interface in interfaces.filter(|interface| (interface.name != "underlay") == is_pod) {
+        sums[0] += counter(interface.fast_path.forwarded);
+        sums[1] += counter(interface.workers);
     }
     sums
 }
@@ -78,11 +78,11 @@ fn port_totals(ports: &Ports, counter: Counter, is_pod: bool) -> [u64; 2] {
 /// Returns whether the packet and byte metrics equal the counters of `viaduct interfaces`, for each
 /// direction and datapath.
 fn metrics_match_ports(node: &Namespace, agent: &TestAgent) -> bool {
-    let (scraped, ports) = (scrape(node), agent.ports());
+    let (scraped, interfaces) = (scrape(node), agent.interfaces());
     let mut all = true;
     for (port, is_pod) in [("underlay", false), ("pods", true)] {
         for (direction, unit, counter) in COUNTERS {
-            let wanted = port_totals(&ports, counter, is_pod);
+            let wanted = interface_totals(&interfaces, counter, is_pod);
             for (datapath, wanted) in ["hooks", "workers"].iter().zip(wanted) {
                 let series = format!(
                     "viaduct_{unit}_total{{direction=\"{direction}\",port=\"{port}\",tier=\"{datapath}\"}}"

@@ -36,9 +36,9 @@ fn start(mode: TestAttachMode) -> Cluster {
     let hosts = TopologyBuilder::new();
     hosts.bed.manifest("policy.yaml", POLICY);
     let setup = AgentSetup {
-        hooks: Some(mode),
+        attach_mode: Some(mode),
         workers: LONG_HEARTBEAT,
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         more: &format!("policies = true\n{METRICS_CONFIG}"),
         ..AgentSetup::default()
     };

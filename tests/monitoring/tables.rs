@@ -14,7 +14,7 @@ const SERVICE_IP: &str = "10.96.0.1";
 fn start() -> Topology<2, 1> {
     let setup = AgentSetup {
         more: &format!("services = true\nbalancing = 'least-connections'\n{METRICS_CONFIG}"),
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     };
     let pods = [(1, "busy"), (1, "web")];

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
 
 use serde_json::{Value, json};
-use viaduct_api::ports::Hook;
+use viaduct_api::interfaces::Hook;
 
 use crate::common::{
     AgentSetup, Container, Namespace, Node, NodePair, Pod, Runtime, SHORT_TIMERS, TestAgent,
@@ -24,7 +24,7 @@ fn agent_without_fallback(bed: &Testbed, node: &Node, pods: &[&Pod]) -> TestAgen
     }
     let setup = AgentSetup {
         workers: "count = 1",
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         ..AgentSetup::default()
     };
     bed.agent_with(node, &[], &[(2, &vtep_mac(2))], &setup)
@@ -92,7 +92,7 @@ fn pods_send_and_receive_at_their_rates() {
         assert!(ok, "{output}");
     }
     assert_rate_limited(&sends, &far);
-    assert!(ra.port("veth-sends").workers.rx_packets > 10_000);
+    assert!(ra.interface("veth-sends").workers.rx_packets > 10_000);
     assert_eq!(qdisc_drops(&ra, "rate-to-pod"), 0);
     assert_rate_limited(&far, &receives);
     assert!(qdisc_drops(&ra, "rate-to-pod") > 1000);
@@ -123,9 +123,9 @@ fn a_full_queue_delays_no_other_pod() {
     let [slow, web, db] =
         [("slow", 2), ("web", 3), ("db", 4)].map(|(name, n)| bed.pod(&node, name, n));
     let setup = AgentSetup {
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         ebpf: "fast_path = false",
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     };
     for pod in [&slow, &web, &db] {
@@ -172,7 +172,7 @@ fn limits_hold_in_an_additional_network() {
         assert_capped(&free.namespace, &slow.namespace, &slow.v6());
     };
     assert_both_capped();
-    let counters = agent.port(&slow.interface).workers;
+    let counters = agent.interface(&slow.interface).workers;
     assert!(
         counters.rx_bytes.min(counters.tx_bytes) > 1_000_000,
         "{counters:?}"
@@ -207,7 +207,7 @@ fn limits_hold_in_an_additional_network() {
 fn workers_keep_one_rate_together() {
     let setup = AgentSetup {
         workers: "count = 2",
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         ..AgentSetup::default()
     };
     let pair = NodePair::with_queues(&setup, 2, 2, |_| {});
@@ -327,7 +327,7 @@ fn one_qdisc_per_direction_shapes_and_counts_without_the_workers() {
     for attach in ["tc", "xsk"] {
         let pair = limited_pair(100_000.0, attach);
         let ([agent, _], [web, far]) = (&pair.agents, &pair.pods);
-        let before = agent.port(&web.interface);
+        let before = agent.interface(&web.interface);
         assert_eq!(before.device.map(|it| it.hook), Some(Hook::Tc));
         for (from, to, reason) in [(web, far, "rate-from-pod"), (far, web, "rate-to-pod")] {
             let (_, explained) =
@@ -346,7 +346,7 @@ fn one_qdisc_per_direction_shapes_and_counts_without_the_workers() {
                 agent.drops().drops.iter().any(|it| it.reason == reason)
             });
         }
-        let after = agent.port(&web.interface);
+        let after = agent.interface(&web.interface);
         assert_eq!(
             (after.workers, after.fast_path),
             (before.workers, before.fast_path)
@@ -378,7 +378,7 @@ fn without_the_fallback_host_traffic_is_shaped_or_policed() {
     let (slow, host) = (bed.pod(&node, "slow", 2), &node.namespace);
     slow.add_host_routes(&node);
     let setup = AgentSetup {
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         environment: SHORT_TIMERS,
         ..AgentSetup::default()
     };
@@ -427,7 +427,7 @@ fn without_the_fallback_or_a_policer_host_traffic_is_blocked() {
     host.run(foreign_root);
     host.run("tc qdisc add dev veth-slow ingress");
     let setup = AgentSetup {
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         environment: SHORT_TIMERS,
         ..AgentSetup::default()
     };

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{
     Container, Runtime, Testbed, addresses, assert_no_container_state, container_state, one_agent,
@@ -24,7 +24,7 @@ fn add_and_del_take_effect_before_returning() {
         let runtime = Runtime::new(agent);
         let result = runtime.add(&container);
         connected.push((inside, container, runtime, addresses(&result)));
-        assert_eq!(agent.port("shop/web-0").state, PortState::Up);
+        assert_eq!(agent.interface("shop/web-0").state, InterfaceState::Up);
     }
     let [(first, ..), (.., there)] = &connected[..] else {
         panic!("two")
@@ -235,10 +235,10 @@ fn pod_labels_come_from_cni_args() {
     assert!(refused.contains("args.cni.labels"), "{refused}");
     let runtime = labelled(json!([{ "key": "app", "value": "web" }]));
     runtime.add(&container);
-    let mut ports = agent.ports().ports.into_iter();
-    let port = ports.find(|it| it.pod.as_deref() == Some("shop/web-1"));
+    let mut interfaces = agent.interfaces().interfaces.into_iter();
+    let interface = interfaces.find(|it| it.pod.as_deref() == Some("shop/web-1"));
     let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
-    assert_eq!(port.expect("its row").labels, Some(labels));
+    assert_eq!(interface.expect("its row").labels, Some(labels));
     runtime.del(&container);
     assert_no_container_state(&node);
 }

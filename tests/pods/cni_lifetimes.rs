@@ -4,7 +4,7 @@
 use std::fs;
 
 use serde_json::json;
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{
     AgentSetup, Container, LONG_HEARTBEAT, Runtime, Testbed, addresses, assert_no_container_state,
@@ -154,7 +154,7 @@ fn container_deleted_during_the_start_is_released_at_once() {
         node.namespace.run(&delete);
     });
     // `wait_for` gives up before the grace period of other containers ends.
-    wait_for("the release", || agent.ports().ports.len() == 1);
+    wait_for("the release", || agent.interfaces().interfaces.len() == 1);
     assert_eq!(agent.problems_text(), "[]");
 }
 
@@ -244,8 +244,8 @@ fn fifty_concurrent_adds_and_dels_succeed() {
     assert_eq!(all.len(), 100, "each has its own");
     agent.kill();
     agent.start();
-    let mut down = agent.ports().ports;
-    down.retain(|port| port.state != PortState::Up);
+    let mut down = agent.interfaces().interfaces;
+    down.retain(|interface| interface.state != InterfaceState::Up);
     assert!(down.is_empty(), "{down:?}");
     for ((inside, container), result) in insides.iter().zip(&containers).zip(&results) {
         let checking = runtime.with(json!({ "prevResult": result }));
@@ -315,8 +315,10 @@ fn container_churn_leaks_nothing() {
     (0..cycles).for_each(|_| cycle());
     assert_no_container_state(&node);
     wait_for("no file to stay open", || files() <= before);
-    let ports = agent.ports().ports;
-    let up = ports.iter().filter(|port| port.state == PortState::Up);
+    let interfaces = agent.interfaces().interfaces;
+    let up = interfaces
+        .iter()
+        .filter(|interface| interface.state == InterfaceState::Up);
     assert_eq!(up.count(), 1);
     agent.assert_no_frame_leaks();
 }

@@ -116,7 +116,7 @@ fn containers_reach_each_other<R: RuntimeDriver>(hosts: &[RuntimeHost; 2], runti
     drop(removed);
     for host in hosts {
         assert_no_container_state(&host.node);
-        let ports = format!("{:?}", host.agent.ports());
+        let ports = format!("{:?}", host.agent.interfaces());
         let rules = host.node.namespace.agent_table();
         assert!(!ports.contains("\"vd"), "{ports}");
         assert!(!rules.contains(&HOST_PORT.to_string()), "{rules}");
@@ -134,10 +134,12 @@ fn containers_reach_each_other<R: RuntimeDriver>(hosts: &[RuntimeHost; 2], runti
 
 /// Returns the addresses that the agent reports for the container `name`.
 fn addresses(host: &RuntimeHost, name: &str) -> Vec<String> {
-    let ports = host.agent.ports().ports;
-    let port = ports.iter().find(|port| port.name.ends_with(name));
-    let port = port.unwrap_or_else(|| panic!("no {name} in {ports:?}"));
-    let addresses = port.addresses.as_ref().expect("addresses");
+    let interfaces = host.agent.interfaces().interfaces;
+    let interface = interfaces
+        .iter()
+        .find(|interface| interface.name.ends_with(name));
+    let interface = interface.unwrap_or_else(|| panic!("no {name} in {interfaces:?}"));
+    let addresses = interface.addresses.as_ref().expect("addresses");
     addresses.iter().map(ToString::to_string).collect()
 }
 

@@ -164,11 +164,11 @@ fn check_grant(mut cluster: Topology<3, 2>) {
     await_exchange(&own(vpn), &own(far), [&vpn.v4(), &vpn.v6()]);
 }
 
-fn setup(more: &str, hooks: Option<TestAttachMode>) -> AgentSetup<'_> {
+fn setup(more: &str, attach_mode: Option<TestAttachMode>) -> AgentSetup<'_> {
     AgentSetup {
         more,
-        hooks,
-        slow_path: "masquerade = true",
+        attach_mode,
+        kernel_fallback: "masquerade = true",
         ..AgentSetup::default()
     }
 }
@@ -273,8 +273,8 @@ fn a_second_pod_with_the_same_grant_takes_no_traffic() {
 #[test]
 fn grants_hold_in_the_other_attach_modes() {
     let more = format!("policies = true\nservices = true\n{}", grant("veth-vpn"));
-    for hooks in [TestAttachMode::Tc, TestAttachMode::AfXdp] {
-        check_grant(TopologyBuilder::new().start(PODS, &setup(&more, Some(hooks))));
+    for attach_mode in [TestAttachMode::Tc, TestAttachMode::AfXdp] {
+        check_grant(TopologyBuilder::new().start(PODS, &setup(&more, Some(attach_mode))));
     }
 }
 

@@ -60,7 +60,7 @@ impl<'a> Subscription<'a> {
 fn cluster() -> Topology<3> {
     let cluster = Topology::nat_with(&AgentSetup {
         more: &format!("{SERVICES}policies = true\n"),
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..AgentSetup::default()
     });
     cluster.use_backends(&[&cluster.pods[2]]);

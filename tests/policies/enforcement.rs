@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use viaduct_api::drops::DropVerdict;
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{
     PYTHON, Pod, Process, Stream, TestAttachMode, Testbed, Topology, TopologyBuilder,
@@ -37,9 +37,9 @@ impl Topology<4> {
             .manifest("policy.yaml", &policy_manifest(app, spec));
         for (pod, is) in self.pods.iter().zip(APPS) {
             let state = if is == app {
-                PortState::Kernel
+                InterfaceState::Kernel
             } else {
-                PortState::Up
+                InterfaceState::Up
             };
             self.await_state(pod, state);
         }
@@ -49,18 +49,18 @@ impl Topology<4> {
         self.bed.manifest("policy.yaml", "");
         self.pods
             .iter()
-            .for_each(|pod| self.await_state(pod, PortState::Up));
+            .for_each(|pod| self.await_state(pod, InterfaceState::Up));
     }
 
     /// Waits until the agent reports this state for the pod.
-    fn await_state(&self, pod: &Pod, state: PortState) {
+    fn await_state(&self, pod: &Pod, state: InterfaceState) {
         let agent = &self.agents[usize::from(pod.n) - 1];
         wait_for(&format!("{} to be {state}", pod.interface), || {
-            let ports = agent.ports().ports;
-            let port = ports
+            let interfaces = agent.interfaces().interfaces;
+            let interface = interfaces
                 .iter()
                 .find(|it| it.interface.as_ref() == Some(&pod.interface));
-            port.is_some_and(|it| it.state == state)
+            interface.is_some_and(|it| it.state == state)
         });
     }
 }
@@ -235,7 +235,7 @@ fn audit_mode_counts_but_denies_nothing() {
         Some(row.packets)
     };
     audited("true");
-    cluster.await_state(db, PortState::Kernel);
+    cluster.await_state(db, InterfaceState::Kernel);
     open.await_progress();
     denied.await_progress();
     assert!(reaches(&web.namespace, db) && reaches(&far.namespace, db));
@@ -322,7 +322,10 @@ fn allowed_connections_take_the_fast_path() {
     // Packets that the fast path delivers to a pod bypass the counters of its host interface.
     let by_kernel = || node.namespace.device_bytes(&db.interface)[0];
     let by_fast_path = || {
-        let forwarded = cluster.agents[0].port(&db.interface).fast_path.forwarded;
+        let forwarded = cluster.agents[0]
+            .interface(&db.interface)
+            .fast_path
+            .forwarded;
         [forwarded.rx_bytes, forwarded.tx_bytes]
     };
     let ([rx, tx], kernel) = (by_fast_path(), by_kernel());

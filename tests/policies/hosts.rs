@@ -32,7 +32,7 @@ fn start() -> Topology<2> {
 
 fn start_masquerading(pods: [(u8, &str); 2], keys: &str) -> Topology<2> {
     let setup = AgentSetup {
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         more: keys,
         ..AgentSetup::default()
     };

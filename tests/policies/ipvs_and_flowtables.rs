@@ -91,7 +91,7 @@ impl Site {
         let pods = [(1, "web"), (1, "db"), (2, "far")];
         let setup = AgentSetup {
             more: "policies = true",
-            slow_path: "masquerade = true",
+            kernel_fallback: "masquerade = true",
             ..AgentSetup::default()
         };
         let shop = TopologyBuilder::new().start(pods, &setup);

@@ -176,8 +176,8 @@ fn labels_count_for_a_nodes_own_addresses() {
     let claim = "[[pods]]\ninterface = \"veth-other\"\naddresses = [\"10.244.2.9\"]\nmoved = true\n\
                  namespace = \"shop\"\nlabels = { app = \"web\" }\n";
     let has_claim = || {
-        let mut ports = cluster.agents[0].ports().ports.into_iter();
-        ports.any(|it| it.interface.as_deref() == Some("veth-other"))
+        let mut interfaces = cluster.agents[0].interfaces().interfaces.into_iter();
+        interfaces.any(|it| it.interface.as_deref() == Some("veth-other"))
     };
     cluster.agents[0].reload(|text| text + claim);
     wait_for("the pod to be added", has_claim);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use crate::common::{
     Container, Namespace, PYTHON, PayloadListener, Pod, Process, Runtime, TestAttachMode, Topology,
@@ -178,9 +178,9 @@ impl EvasionTestbed {
         });
         // The pod leaves the workers and the fast path only after its rules are written.
         wait_for("the pod to be policy-enforced", || {
-            let mut ports = site.shop.agents[0].ports().ports.into_iter();
-            ports.any(|it| {
-                it.interface.as_deref() == Some("veth-db") && it.state == PortState::Kernel
+            let mut interfaces = site.shop.agents[0].interfaces().interfaces.into_iter();
+            interfaces.any(|it| {
+                it.interface.as_deref() == Some("veth-db") && it.state == InterfaceState::Kernel
             })
         });
         site

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use viaduct_api::ports::{PortState, TrafficCounters};
+use viaduct_api::interfaces::{InterfaceState, TrafficCounters};
 use viaduct_ir::Protocol;
 use viaduct_policy::policies;
 
@@ -148,11 +148,11 @@ impl PolicyMatrix {
         let mut sums = [[0; 3]; 2];
         for pod in &self.pods {
             let node_index = usize::from(pod.n) - 1;
-            let port = agents[node_index].port(&pod.interface);
+            let interface = agents[node_index].interface(&pod.interface);
             let count = |of: TrafficCounters| of.rx_packets + of.tx_packets;
-            let sum = &mut sums[usize::from(port.state == PortState::Kernel)];
-            sum[0] += count(port.fast_path.forwarded);
-            sum[1] += count(port.workers);
+            let sum = &mut sums[usize::from(interface.state == InterfaceState::Kernel)];
+            sum[0] += count(interface.fast_path.forwarded);
+            sum[1] += count(interface.workers);
             // Only packets that the kernel delivers to a pod count on its host interface.
             sum[2] += self.nodes[node_index]
                 .namespace
@@ -177,7 +177,7 @@ fn nine_pod_matrix_matches_the_policies_on_every_datapath() {
             manifests.display()
         );
         let setup = AgentSetup {
-            hooks: Some(attach_mode),
+            attach_mode: Some(attach_mode),
             more: &more,
             ..AgentSetup::default()
         };

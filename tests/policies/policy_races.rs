@@ -94,8 +94,11 @@ const ALLOWED: u16 = 9100;
 /// Returns two counts of the packets received from a pod: one for the fast path and one for the
 /// workers.
 fn rx_packets_by_datapath(agent: &TestAgent, pod: &Pod) -> [u64; 2] {
-    let port = agent.port(&pod.interface);
-    [port.fast_path.forwarded.rx_packets, port.workers.rx_packets]
+    let interface = agent.interface(&pod.interface);
+    [
+        interface.fast_path.forwarded.rx_packets,
+        interface.workers.rx_packets,
+    ]
 }
 
 /// Checks that a network policy gives the same verdicts on every datapath. The test keeps 1,600

@@ -13,7 +13,7 @@ const OUTSIDE: [&str; 2] = ["192.0.2.50", "fd00:99::50"];
 fn replies_to_a_node_port_stay_and_drops_are_counted() {
     let setup = AgentSetup {
         more: "services = true\nforwarding = 'dsr'",
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..AgentSetup::default()
     };
     let mut cluster = TopologyBuilder::<2>::new().start([(1, "app"), (2, "far")], &setup);

@@ -215,7 +215,7 @@ fn host_ports_serve_pods_hosts_and_external_clients() {
 #[test]
 fn external_hosts_see_the_node_address_with_masquerading() {
     let cluster = cluster(&AgentSetup {
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..AgentSetup::default()
     });
     let [web, _, far] = &cluster.pods;
@@ -384,8 +384,8 @@ fn service_datagrams_of_any_size_get_replies(cluster: &DnatCluster, services: &[
 fn direct_traffic_stays_on_the_fast_path(cluster: &DnatCluster, services: &[String; 4]) {
     let [web, app, far] = &cluster.pods;
     let fast_path_packets = || {
-        let port = cluster.agents[0].port(&web.interface);
-        port.fast_path.forwarded.tx_packets
+        let interface = cluster.agents[0].interface(&web.interface);
+        interface.fast_path.forwarded.tx_packets
     };
     for service in services {
         web.namespace.connections(service, 80, 10);

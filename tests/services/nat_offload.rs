@@ -32,8 +32,11 @@ fn echo_cluster(keys: &str) -> Topology<3> {
 impl Topology<3> {
     /// Returns the bytes that the first node's fast path has forwarded.
     fn fast_path_bytes(&self) -> u64 {
-        let ports = self.agents[0].ports().ports;
-        ports.iter().map(|it| it.fast_path.forwarded.rx_bytes).sum()
+        let interfaces = self.agents[0].interfaces().interfaces;
+        interfaces
+            .iter()
+            .map(|it| it.fast_path.forwarded.rx_bytes)
+            .sum()
     }
 
     /// Exchanges data until the fast path forwards most of it.

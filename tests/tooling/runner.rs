@@ -27,7 +27,7 @@ case "$*" in
     needs::root) [ -n "$FAKE_ROOT" ] || skip root; [ -e ip ] || skip 'programs: ip'; ok ;;
     needs::tool) [ -e bird ] || skip 'programs: bird'; ok ;;
     flaky) mkdir "$0.ran" && ok ;;
-    overlay::a) [ "$VIADUCT_TEST_HOOKS" != tc ] && ok ;;
+    overlay::a) [ "$VIADUCT_TEST_MODE" != tc ] && ok ;;
     *) echo "output of $name"; ok ;;
     esac ;;
 esac"#;
@@ -57,7 +57,7 @@ impl Checkout {
         // The tables of tests are replaced with ones that name the scripted tests.
         let tables = r#"
 SLOW_TESTS, EXCLUSIVE, SLOW_CHECKS = ("good",), (), ["echo slow"]
-VARIANTS = {"VIADUCT_TEST_HOOKS=tc": ["overlay"]}
+VARIANTS = {"VIADUCT_TEST_MODE=tc": ["overlay"]}
 KERNEL_FEATURES = {}
 if __name__"#;
         let runner = include_str!("../runner.py").replace("\nif __name__", tables);
@@ -96,7 +96,7 @@ if __name__"#;
         let output = Command::new(crate::common::PYTHON)
             .arg(root.join("tests/runner.py"))
             .args(arguments.split_whitespace())
-            .env_remove("VIADUCT_TEST_HOOKS")
+            .env_remove("VIADUCT_TEST_MODE")
             .env_remove("VIADUCT_TEST_STRICT")
             .env("PATH", format!("{}:{path}", root.display()))
             .output()
@@ -161,7 +161,7 @@ fn all_adds_slow_tests_variants_and_slow_checks() {
         assert!(output.contains(passed), "{passed}: {output}");
     }
     // `overlay::a` fails only if it gets the variant's environment.
-    let end = "runs: VIADUCT_TEST_HOOKS=tc ./dev test overlay::a\n2 passed, 1 failed\n";
+    let end = "runs: VIADUCT_TEST_MODE=tc ./dev test overlay::a\n2 passed, 1 failed\n";
     assert!(output.ends_with(end), "{output}");
 }
 

@@ -76,7 +76,11 @@ fn await_both_families(near: &Pod, far: &Pod) {
 
 fn counts(agent: &TestAgent) -> [u64; 3] {
     let pod = agent.traffic("veth-web");
-    [pod.rx_packets, pod.tx_packets, agent.port("underlay").drops]
+    [
+        pod.rx_packets,
+        pod.tx_packets,
+        agent.interface("underlay").drops,
+    ]
 }
 
 #[test]
@@ -97,7 +101,7 @@ fn adopts_both_flannel_devices_and_reaches_flannel_peer() {
         network: &own,
         more: &routes,
         // The fast path would bypass both the workers and the kernel's devices.
-        hooks: Some(TestAttachMode::Tc),
+        attach_mode: Some(TestAttachMode::Tc),
         ..AgentSetup::default()
     };
     let mut agent = bed.agent_with(&a, &[&web], &[], &setup);
@@ -168,12 +172,12 @@ fn nodes_use_one_vtep_mac_per_family() {
     assert_eq!(a.namespace.mac("viaduct.1"), vtep_mac(1));
     assert_eq!(a.namespace.mac("viaduct6.1"), vtep_mac6(1));
     await_both_families(&web, &far);
-    let before = (counts(&ra), rb.port("underlay").drops);
+    let before = (counts(&ra), rb.interface("underlay").drops);
     assert_connectivity(&web, &far);
     let after = counts(&ra);
     assert!(after[0] > before.0[0] + 24, "{before:?}, {after:?}");
     assert_eq!(
-        (after[2], rb.port("underlay").drops),
+        (after[2], rb.interface("underlay").drops),
         (before.0[2], before.1)
     );
     ra.kill();

@@ -17,7 +17,7 @@ const PODS: [&str; 2] = ["ip saddr 10.244.0.0/16", "ip6 saddr fd00:10:244::/48"]
 fn auto() -> AgentSetup<'static> {
     AgentSetup {
         underlay: AUTO,
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     }
 }
@@ -127,7 +127,7 @@ fn explain(agent: &TestAgent, arguments: &str) -> Explanation {
 /// Checks a worker as the receiver. Without the kernel fallback, it gets a limited pod's packets.
 fn check_worker_receives(setup: &AgentSetup<'_>) {
     let pair = NodePair::new(&AgentSetup {
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         ..*setup
     });
     let ([near, far], receiver) = (&pair.pods, &pair.agents[1]);
@@ -139,7 +139,7 @@ fn check_worker_receives(setup: &AgentSetup<'_>) {
         await_native(agent, &[true, true]);
     }
     for to in [far.v4(), far.v6()] {
-        let delivered = || receiver.port(&far.interface).workers.tx_bytes;
+        let delivered = || receiver.interface(&far.interface).workers.tx_bytes;
         let before = delivered();
         wait_for("a worker to deliver native GSO packets", || {
             out.await_only_native(|| near.tcp(far, &to, 1 << 18));
@@ -161,7 +161,13 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
     let early_probes = receiver.status().bpf_verdicts.unknown_vtep;
     for to in [far.v4(), far.v6()] {
         back.await_only_native(|| out.await_only_native(|| ping(near, &to)));
-        let delivered = || receiver.port(&far.interface).fast_path.forwarded.tx_bytes;
+        let delivered = || {
+            receiver
+                .interface(&far.interface)
+                .fast_path
+                .forwarded
+                .tx_bytes
+        };
         let before = delivered();
         out.await_only_native(|| near.tcp(far, &to, 1 << 20));
         assert!(delivered() - before > 1 << 20);
@@ -443,7 +449,7 @@ fn services_and_policies_apply_to_native_packets() {
         out.await_only_native(|| is_denied(&to));
         let offloaded = || {
             shop.agents[1]
-                .port(&far.interface)
+                .interface(&far.interface)
                 .fast_path
                 .forwarded
                 .tx_bytes

@@ -88,7 +88,7 @@ fn inner_and_outer_families_mix_per_peer() {
         assert_eq!(a.namespace.ping(&address, 3, 56), 3, "host to {address}");
     }
     for agent in [&ra, &rb, &rc] {
-        assert_eq!(agent.port("underlay").drops, 0);
+        assert_eq!(agent.interface("underlay").drops, 0);
     }
 }
 

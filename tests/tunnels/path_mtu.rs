@@ -91,7 +91,7 @@ impl RoutedUnderlay {
             pods: [web, far],
             gateway,
             v6,
-            kernel_fallback: setup.slow_path.is_empty(),
+            kernel_fallback: setup.kernel_fallback.is_empty(),
             _bed: bed,
         };
         for agent in &site.agents {
@@ -216,7 +216,7 @@ fn path_mtu_is_discovered_over_ipv6() {
 fn path_mtu_is_discovered_without_kernel_fallback() {
     for v6 in [false, true] {
         let setup = AgentSetup {
-            slow_path: "enabled = false",
+            kernel_fallback: "enabled = false",
             ..AgentSetup::default()
         };
         check_path_mtu_discovery(v6, &setup);
@@ -362,7 +362,7 @@ fn send_too_big(sender: &Namespace, args: &str) {
 #[test]
 fn a_masqueraded_pod_does_not_lower_another_nodes_mtu() {
     let setup = AgentSetup {
-        slow_path: "masquerade = true",
+        kernel_fallback: "masquerade = true",
         ..AgentSetup::default()
     };
     let site = RoutedUnderlay::new(false, &setup);

@@ -196,7 +196,7 @@ fn traffic_survives_interface_recreation() {
 fn added_queues_get_workers() {
     let setup = AgentSetup {
         workers: &format!("count = 2\n{LONG_HEARTBEAT}"),
-        hooks: Some(TestAttachMode::AfXdp),
+        attach_mode: Some(TestAttachMode::AfXdp),
         underlay: "xdp = 'native'",
         ..AgentSetup::default()
     };

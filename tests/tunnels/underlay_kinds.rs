@@ -131,7 +131,7 @@ fn non_ethernet_underlay_needs_the_kernel_fallback() {
     let (web, app) = (bed.pod(&node, "web", 2), bed.pod(&node, "app", 3));
     replace_eth0(&node, "ip tuntap add mode tun name eth0");
     let setup = AgentSetup {
-        slow_path: "enabled = false",
+        kernel_fallback: "enabled = false",
         ..AgentSetup::default()
     };
     let agent = bed.agent_with(&node, &[&web, &app], &[(2, &vtep_mac(2))], &setup);

@@ -57,7 +57,7 @@ impl CleanupArgs {
 /// Cleans up after a node's agent, and prints what was removed.
 fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<()> {
     let CleanupCounts {
-        hooks,
+        programs,
         entries,
         warnings,
     } = cleanup::cleanup(runtime, node)?;
@@ -69,5 +69,7 @@ fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<()> {
     } else {
         String::new()
     };
-    write_stdout(&format!("{node}: {hooks} eBPF programs removed{kernel}\n"))
+    write_stdout(&format!(
+        "{node}: {programs} eBPF programs removed{kernel}\n"
+    ))
 }

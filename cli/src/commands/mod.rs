@@ -18,8 +18,8 @@ mod manual;
 mod map;
 mod pktgen;
 mod pktgen_summary;
+mod pod_route;
 mod policy_file;
-mod port_route;
 mod probe;
 mod usage;
 
@@ -53,7 +53,7 @@ use self::flows::{CaptureArgs, FlowsArgs, TraceArgs};
 use self::ingress::IngressCommand;
 use self::keys::KeyCommand;
 use self::kubectl::{KubectlArgs, KubectlPlugin, is_plugin};
-use self::port_route::{PortCommand, RouteCommand};
+use self::pod_route::{PodCommand, RouteCommand};
 use self::probe::ProbeCommand;
 use crate::client::AgentClient;
 use crate::output::print::{write_stderr, write_stdout};
@@ -124,8 +124,7 @@ enum Command {
     /// Show live packet and bit rates per pod, worker load and drops
     Top(TopArgs),
     /// List pod and underlay interfaces with their traffic counters
-    #[command(name = "interfaces")]
-    Ports(AgentClient),
+    Interfaces(AgentClient),
     /// List routes to other nodes, with their source and age
     Routes {
         /// Show only routes for this prefix or address, including rejected routes and why they were
@@ -196,8 +195,8 @@ enum Command {
     #[command(subcommand, name = "ca")]
     Authority(authority::AuthorityCommand),
     /// Add, remove or list pod interfaces on a running agent
-    #[command(subcommand, name = "pod")]
-    Port(PortCommand),
+    #[command(subcommand)]
+    Pod(PodCommand),
     /// Add or remove a static route on a running agent
     #[command(subcommand)]
     Route(RouteCommand),
@@ -350,7 +349,7 @@ impl Command {
             Self::Encryption(command) => command.run(),
             Self::Identity { config } => authority::identity(&config),
             Self::Authority(command) => command.run(),
-            Self::Port(command) => command.run(),
+            Self::Pod(command) => command.run(),
             Self::Route(command) => command.run(),
             Self::Pktgen(args) => args.run(),
             Self::MountBpffs => mount_bpffs(),
@@ -362,7 +361,9 @@ impl Command {
             Self::Manual { folder } => manual::pages(&folder),
             Self::Bugreport { output, agent } => write_bugreport(output, &agent),
             Self::Top(args) => args.run(),
-            Self::Ports(agent) => client::show(&Request::Ports, &agent, output::ports_text),
+            Self::Interfaces(agent) => {
+                client::show(&Request::Interfaces, &agent, output::interfaces_text)
+            }
             Self::Routes { prefix, agent } => {
                 client::show(&Request::Routes(prefix), &agent, output::routes_text)
             }

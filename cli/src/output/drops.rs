@@ -2,7 +2,7 @@
 
 use viaduct_api::drops::Drops;
 
-use super::ports::pod_cell;
+use super::interfaces::pod_cell;
 use super::table::{cell, table};
 
 pub(crate) fn drops_text(reply: &Drops) -> String {

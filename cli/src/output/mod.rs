@@ -11,13 +11,13 @@ mod encryption;
 mod explain;
 mod flows;
 mod ingress;
+mod interfaces;
 pub(crate) mod json;
 mod keys;
 mod migrate;
 mod peers;
 mod policy_check;
 mod policy_why;
-mod ports;
 pub(crate) mod print;
 mod routes;
 mod services;
@@ -36,12 +36,12 @@ pub(crate) use self::flows::{
     endpoint_text, flow_line, flows_text, packet_line, unknown_text, verdict_text,
 };
 pub(crate) use self::ingress::{explained_url_text, ingress_routes_text};
+pub(crate) use self::interfaces::interfaces_text;
 pub(crate) use self::keys::keys_text;
 pub(crate) use self::migrate::migration_text;
 pub(crate) use self::peers::peers_text;
 pub(crate) use self::policy_check::{policy_check_text, traffic_check_text};
 pub(crate) use self::policy_why::policy_why_text;
-pub(crate) use self::ports::ports_text;
 pub(crate) use self::routes::routes_text;
 pub(crate) use self::services::services_text;
 pub(crate) use self::status::status_text;

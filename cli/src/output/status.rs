@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use viaduct_api::datapaths::DatapathPackets;
-use viaduct_api::ports::Hook;
+use viaduct_api::interfaces::Hook;
 use viaduct_api::problem::Problem;
 use viaduct_api::status::{
     AfXdp, Egress, KernelFallback, Network, RecentTraffic, Status, Underlay, WithheldIp, Worker,

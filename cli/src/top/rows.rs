@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 use viaduct_daemon::report::{NodeRates, PeerRates, PodRates, TrafficRates};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl<'a> TrafficRow<'a> {
             name: &pod.name,
             state: pod.state.as_str(),
             detail: &pod.interface,
-            is_unhealthy: pod.state == PortState::Down,
+            is_unhealthy: pod.state == InterfaceState::Down,
             traffic: Some(pod.traffic),
         }
     }

@@ -51,7 +51,7 @@ pub struct Config {
     /// The `[workers]` table: the AF_XDP forwarding threads.
     pub workers: WorkersConfig,
     /// The `[ebpf]` table: how the eBPF programs are attached.
-    pub hooks: HooksConfig,
+    pub ebpf: EbpfConfig,
     /// The `[af_xdp]` table: AF_XDP mode.
     pub af_xdp: AfXdpConfig,
     /// The `[memif]` table: shared-memory interfaces for pods.
@@ -65,7 +65,7 @@ pub struct Config {
     /// The `[runtime]` table: the directories for runtime state.
     pub runtime: RuntimeConfig,
     /// The `[kernel_fallback]` table: the kernel fallback.
-    pub slow_path: SlowPathConfig,
+    pub kernel_fallback: KernelFallbackConfig,
     /// The `[encryption]` table, or `None` if pod traffic is not encrypted.
     pub encryption: Option<EncryptionConfig>,
     /// The `[gossip]` table, or `None` if gossip is off.
@@ -123,7 +123,7 @@ pub struct Config {
     /// The overlay networks, at least one, with unique names and VNIs. The first is the default
     /// network.
     pub networks: Vec<NetworkConfig>,
-    /// The statically configured pods. There are at most [`WorkersConfig::max_ports`] of them, and
+    /// The statically configured pods. There are at most [`WorkersConfig::max_pods`] of them, and
     /// their names and interfaces are unique.
     pub pods: Vec<Endpoint>,
     /// The static routes. Each prefix is unique within its network.
@@ -240,24 +240,24 @@ pub enum TcAttachMode {
 
 /// The `[ebpf]` table: how the eBPF programs of the fast path are attached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HooksConfig {
+pub struct EbpfConfig {
     /// The attachment point for pods that do not set `attach`. `None` means [`Hook::Tc`].
     pub pods: Option<Hook>,
     /// How tc programs are attached.
     pub tc: TcAttachMode,
     /// Whether the eBPF fast path is enabled. If it is disabled, the tc programs forward no packets
     /// themselves. Packets then go to the AF_XDP workers even if their route is resolved.
-    pub settled: bool,
+    pub fast_path: bool,
     /// The size of the flow table, or `None` if it follows the memory.
     pub max_flows: Option<u32>,
 }
 
-impl Default for HooksConfig {
+impl Default for EbpfConfig {
     fn default() -> Self {
         Self {
             pods: None,
             tc: TcAttachMode::default(),
-            settled: true,
+            fast_path: true,
             max_flows: None,
         }
     }
@@ -339,9 +339,9 @@ pub struct WorkersConfig {
     pub polling: PollingMode,
     /// How long a worker in adaptive polling mode waits under load for more packets to arrive, so
     /// that it can process them in one batch. The value is at most 1 ms.
-    pub gather: Duration,
+    pub batch_delay: Duration,
     /// The maximum number of pods on this node, 1 to 1024.
-    pub max_ports: usize,
+    pub max_pods: usize,
     /// The number of entries in each worker's flow cache. An entry takes 128 bytes.
     pub flow_cache: usize,
     /// How long a worker can go without a heartbeat before the eBPF programs bypass that worker.
@@ -361,7 +361,7 @@ pub enum PollingMode {
 
 /// The `[kernel_fallback]` table: the kernel fallback.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SlowPathConfig {
+pub struct KernelFallbackConfig {
     /// Whether Viaduct configures the kernel's network stack to forward the traffic of the default
     /// overlay network.
     pub enabled: bool,

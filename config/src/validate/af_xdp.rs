@@ -1,17 +1,17 @@
 //! Validates the `[af_xdp]` table.
 
 use super::values::{namespaces, number};
-use crate::model::{AfXdpConfig, HooksConfig};
+use crate::model::{AfXdpConfig, EbpfConfig};
 use crate::raw::AfXdp;
 use crate::source::ErrorCollector;
 
 pub(super) fn af_xdp(
     raw: &AfXdp,
-    hooks: &HooksConfig,
+    ebpf: &EbpfConfig,
     problems: &mut ErrorCollector<'_>,
 ) -> AfXdpConfig {
     let enabled = raw.enabled.as_ref().filter(|it| *it.get_ref());
-    if let Some(key) = enabled.filter(|_| !hooks.settled) {
+    if let Some(key) = enabled.filter(|_| !ebpf.fast_path) {
         let message = "AF_XDP mode needs the fast path; remove ebpf.fast_path = false";
         problems.report(&key.span(), message.to_owned());
     }

@@ -70,7 +70,7 @@ fn conflicts(config: &Config) -> impl Iterator<Item = &'static str> {
             "cannot take the large packets of big_tcp = true",
         ),
         (
-            !config.slow_path.enabled,
+            !config.kernel_fallback.enabled,
             "needs the kernel fallback's routes, but kernel_fallback.enabled is false",
         ),
         (

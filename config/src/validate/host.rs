@@ -13,8 +13,8 @@ use super::values::{
     UniqueValues, check_interface_name, check_node_name, choice, number, required, underlay_address,
 };
 use crate::model::{
-    ContainersConfig, Hook, HooksConfig, NetworkConfig, NodeConfig, OnExit, PollingMode,
-    RoutingMode, RuntimeConfig, SlowPathConfig, TcAttachMode, UnderlayConfig, UnderlaySelection,
+    ContainersConfig, EbpfConfig, Hook, KernelFallbackConfig, NetworkConfig, NodeConfig, OnExit,
+    PollingMode, RoutingMode, RuntimeConfig, TcAttachMode, UnderlayConfig, UnderlaySelection,
     UnknownPodPolicy, WorkersConfig, XdpMode,
 };
 use crate::raw::{
@@ -128,7 +128,7 @@ pub(super) fn underlay(
 /// Reports the settings that conflict with `routing = "auto"`. `network` is the default network.
 pub(super) fn check_routing(
     raw: Option<&Spanned<Underlay>>,
-    (underlay, hooks): (&UnderlayConfig, &HooksConfig),
+    (underlay, ebpf): (&UnderlayConfig, &EbpfConfig),
     network: Option<&NetworkConfig>,
     problems: &mut ErrorCollector<'_>,
 ) {
@@ -138,7 +138,7 @@ pub(super) fn check_routing(
     };
     let conflicts = [
         (
-            !hooks.settled,
+            !ebpf.fast_path,
             "needs the fast path, but ebpf.fast_path is false",
         ),
         (
@@ -250,11 +250,11 @@ const UNKNOWN_PODS: [(&str, UnknownPodPolicy); 3] = [
 const TC: [(&str, TcAttachMode); 2] =
     [("tcx", TcAttachMode::Tcx), ("clsact", TcAttachMode::Clsact)];
 
-pub(super) fn hooks(raw: &Ebpf, problems: &mut ErrorCollector<'_>) -> HooksConfig {
-    HooksConfig {
+pub(super) fn ebpf(raw: &Ebpf, problems: &mut ErrorCollector<'_>) -> EbpfConfig {
+    EbpfConfig {
         pods: choice(raw.pods.as_ref(), "pods", &ATTACH, problems),
         tc: choice(raw.tc.as_ref(), "tc", &TC, problems),
-        settled: raw.fast_path.unwrap_or(true),
+        fast_path: raw.fast_path.unwrap_or(true),
         max_flows: number(
             raw.max_flows.as_ref(),
             "max_flows",
@@ -298,7 +298,7 @@ pub(super) fn workers(raw: &Workers, problems: &mut ErrorCollector<'_>) -> Worke
         &(100..=60_000),
         problems,
     );
-    let gather = number(
+    let batch_delay = number(
         raw.batch_delay_us.as_ref(),
         "batch_delay_us",
         &(0..=1000),
@@ -316,8 +316,8 @@ pub(super) fn workers(raw: &Workers, problems: &mut ErrorCollector<'_>) -> Worke
             ],
             problems,
         ),
-        gather: Duration::from_micros(gather.unwrap_or(25)),
-        max_ports: number(raw.max_pods.as_ref(), "max_pods", &(1..=1024), problems).unwrap_or(110),
+        batch_delay: Duration::from_micros(batch_delay.unwrap_or(25)),
+        max_pods: number(raw.max_pods.as_ref(), "max_pods", &(1..=1024), problems).unwrap_or(110),
         flow_cache: number(
             raw.flow_cache.as_ref(),
             "flow_cache",
@@ -373,11 +373,11 @@ pub(super) fn runtime(
     runtime
 }
 
-pub(super) fn slow_path(
+pub(super) fn kernel_fallback(
     raw: &KernelFallback,
     vni: u32,
     problems: &mut ErrorCollector<'_>,
-) -> SlowPathConfig {
+) -> KernelFallbackConfig {
     let mut device = |given: &Option<Text>, default: &str| match given {
         Some(name) => {
             check_interface_name(name.get_ref(), &name.span(), problems);
@@ -393,7 +393,7 @@ pub(super) fn slow_path(
         ("remove", OnExit::Remove),
         ("fail-closed", OnExit::FailClosed),
     ];
-    SlowPathConfig {
+    KernelFallbackConfig {
         enabled: raw.enabled.unwrap_or(true),
         device,
         device6,

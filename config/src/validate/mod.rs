@@ -58,7 +58,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
     let node = host::node(root.node.as_ref(), problems);
     let underlay = host::underlay(root.underlay.as_ref(), root.kubernetes.is_some(), problems);
     let workers = host::workers(&root.workers, problems);
-    let hooks = host::hooks(&root.ebpf, problems);
+    let ebpf = host::ebpf(&root.ebpf, problems);
     let (flows, ipfix) = flows::flows(&root.flows, root.ipfix.as_ref(), problems);
     let containers = host::containers(&root.containers, problems);
     let runtime = host::runtime(&root.runtime, &node.name, problems);
@@ -69,17 +69,17 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
     let networks = networks::networks(&root.networks, owner, &underlay, problems);
     host::check_routing(
         root.underlay.as_ref(),
-        (&underlay, &hooks),
+        (&underlay, &ebpf),
         networks.first().map(|checked| &checked.network),
         problems,
     );
     let vni = networks.first().map_or(0, |checked| checked.network.vni);
-    let slow_path = host::slow_path(&root.kernel_fallback, vni, problems);
+    let kernel_fallback = host::kernel_fallback(&root.kernel_fallback, vni, problems);
     let host = pods::NodeSettings {
         underlay: &underlay,
         kubernetes: kubernetes.as_ref(),
     };
-    let pods = pods::pods(&root.pods, &networks, host, workers.max_ports, problems);
+    let pods = pods::pods(&root.pods, &networks, host, workers.max_pods, problems);
     let routes = routes::routes(&root.routes, &networks, &node.name, &underlay, problems);
     let delegations = delegations::delegations(
         &root.delegations,
@@ -89,15 +89,16 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         problems,
     );
     // The kernel fallback handles only the default network.
-    let (services, services_at_connect) = kubernetes::services(table, slow_path.enabled, problems);
+    let (services, services_at_connect) =
+        kubernetes::services(table, kernel_fallback.enabled, problems);
     let socket_lb_host_only = kubernetes::host_only(table, services_at_connect, problems);
     let balancing = kubernetes::balancing(table, services_at_connect, problems);
     let vnis = networks.iter().map(|checked| checked.network.vni);
     let forwarding = kubernetes::forwarding(table, services, vnis, problems);
-    let has_fast_path = hooks.settled;
+    let has_fast_path = ebpf.fast_path;
     host::check_big_tcp(root.underlay.as_ref(), has_fast_path, forwarding, problems);
     let fast_node_ports = kubernetes::fast_node_ports(table, services && has_fast_path, problems);
-    let policies = kubernetes::policies(table, services, slow_path.enabled, problems);
+    let policies = kubernetes::policies(table, services, kernel_fallback.enabled, problems);
     let service_prefixes = kubernetes::service_prefixes(table, &networks, problems);
     let dns = dns::dns(root.dns.as_ref(), kubernetes.is_some(), &networks, problems);
     let reserved = load_balancer::ReservedAddresses {
@@ -113,14 +114,14 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         node,
         underlay,
         workers,
-        af_xdp: af_xdp::af_xdp(&root.af_xdp, &hooks, problems),
+        af_xdp: af_xdp::af_xdp(&root.af_xdp, &ebpf, problems),
         memif: memif::memif(&root.memif, problems),
-        hooks,
+        ebpf,
         flows,
         ipfix,
         containers,
         runtime,
-        slow_path,
+        kernel_fallback,
         encryption: None,
         gossip,
         kubernetes,

@@ -126,7 +126,7 @@ fn existing_pods<'a>(
     at: &Range<usize>,
     problems: &mut ErrorCollector<'_>,
 ) -> SeenPods<'a> {
-    let max_pods = config.workers.max_ports;
+    let max_pods = config.workers.max_pods;
     if config.pods.len() >= max_pods {
         let message = format!(
             "the workers.max_pods limit of {max_pods} pods is reached; raise max_pods, or \
@@ -149,12 +149,12 @@ pub(super) fn pods(
     raw: &[Spanned<Pod>],
     networks: &[CheckedNetwork],
     host: NodeSettings<'_>,
-    max_ports: usize,
+    max_pods: usize,
     problems: &mut ErrorCollector<'_>,
 ) -> Vec<Endpoint> {
-    if let Some(first_too_many) = raw.get(max_ports) {
+    if let Some(first_too_many) = raw.get(max_pods) {
         let message = format!(
-            "{} pods where workers.max_pods allows {max_ports}; raise max_pods, or remove pods from here on",
+            "{} pods where workers.max_pods allows {max_pods}; raise max_pods, or remove pods from here on",
             raw.len()
         );
         problems.report(&first_too_many.span(), message);

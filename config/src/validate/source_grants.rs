@@ -15,7 +15,7 @@ pub(super) fn source_grant(
     problems: &mut ErrorCollector<'_>,
 ) -> SourceGrantConfig {
     let (at, raw) = (entry.span(), entry.get_ref());
-    if !config.slow_path.enabled {
+    if !config.kernel_fallback.enabled {
         let message =
             "source grants need the kernel fallback; remove kernel_fallback.enabled = false";
         problems.report(&at, message.to_owned());

@@ -24,7 +24,8 @@ pub enum Change {
 #[serde(rename_all = "lowercase")]
 pub enum EntryKind {
     /// A pod interface, as in `[[pods]]`.
-    Port,
+    #[serde(rename = "port")]
+    Pod,
     /// A static route to another node, as in `[[routes]]`.
     Route,
 }

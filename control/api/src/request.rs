@@ -22,8 +22,8 @@ use crate::socket::to_json;
 pub enum Request {
     /// Gets the agent's state and problems, as [`Status`](crate::status::Status).
     Status,
-    /// Lists the pod and underlay interfaces, as [`Ports`](crate::ports::Ports).
-    Ports,
+    /// Lists the pod and underlay interfaces, as [`Interfaces`](crate::interfaces::Interfaces).
+    Interfaces,
     /// Lists the other nodes and the traffic exchanged with them, as
     /// [`Nodes`](crate::nodes::Nodes).
     Nodes,
@@ -82,7 +82,7 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status => f.write_str("status"),
-            Self::Ports => f.write_str("ports"),
+            Self::Interfaces => f.write_str("ports"),
             Self::Nodes => f.write_str("nodes"),
             Self::Routes(None) => f.write_str("routes"),
             Self::Routes(Some(prefix)) => write!(f, "routes {prefix}"),
@@ -121,7 +121,7 @@ impl FromStr for Request {
         };
         Ok(match (command, argument) {
             ("status", None) => Self::Status,
-            ("ports", None) => Self::Ports,
+            ("ports", None) => Self::Interfaces,
             ("nodes", None) => Self::Nodes,
             ("routes", prefix) => Self::Routes(prefix.map(str::to_owned)),
             ("drops", None) => Self::Drops,
@@ -173,7 +173,7 @@ mod tests {
         let entry = json!({ "interface": "veth0" });
         for (line, request) in [
             ("status", Request::Status),
-            ("ports", Request::Ports),
+            ("ports", Request::Interfaces),
             ("nodes", Request::Nodes),
             ("routes", Request::Routes(None)),
             ("routes fd00::1", Request::Routes(Some(text("fd00::1")))),
@@ -200,7 +200,7 @@ mod tests {
             ("forget b", Request::Forget(text("b"))),
             (
                 r#"{"add":"port","entry":{"interface":"veth0"}}"#,
-                Request::Change(Change::Add(EntryKind::Port, entry)),
+                Request::Change(Change::Add(EntryKind::Pod, entry)),
             ),
             (
                 r#"{"del":"route","key":"10.0.0.0/8"}"#,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::bgp::BgpSession;
 use crate::datapaths::DatapathPackets;
 use crate::encryption::Encryption;
-use crate::ports::Device;
+use crate::interfaces::Device;
 use crate::problem::Problem;
 
 /// The reply to `status`.

@@ -60,7 +60,11 @@ impl CidrOverlaps {
         let (links, devices) = kernel.links().await?;
         host.overlay_interfaces = devices.iter().map(|device| device.link.index).collect();
         for link in links {
-            if options.ports.iter().any(|pod| pod.interface == link.name) {
+            if options
+                .interfaces
+                .iter()
+                .any(|pod| pod.interface == link.name)
+            {
                 host.overlay_interfaces.insert(link.index);
             }
             host.names.insert(link.index, link.name);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use viaduct_config::Endpoint;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, InterfaceId};
 use viaduct_ir::{Policer, PolicyTables, Shaper};
 use viaduct_netlink::LinkInfo;
 use viaduct_services::ruleset::ServiceRuleset;
@@ -63,9 +63,9 @@ pub trait DataPlane: Send {
     /// # Errors
     ///
     /// Fails if the interface cannot be attached. The reconciler retries later.
-    fn attach_port(
+    fn attach_interface(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         pod: PodAttachParams<'_>,
         link: &LinkInfo,
     ) -> Result<(), DataPlaneError>;
@@ -75,14 +75,18 @@ pub trait DataPlane: Send {
     /// # Errors
     ///
     /// Fails if the XDP programs could not be updated.
-    fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError>;
+    fn set_interface_mac(&mut self, id: InterfaceId, mac: MacAddr) -> Result<(), DataPlaneError>;
 
     /// Changes [`PodAttachParams::bypasses_workers`] for an attached pod.
     ///
     /// # Errors
     ///
     /// Fails if the eBPF programs could not be updated.
-    fn set_bypasses_workers(&mut self, _id: PortId, _bypasses: bool) -> Result<(), DataPlaneError> {
+    fn set_bypasses_workers(
+        &mut self,
+        _id: InterfaceId,
+        _bypasses: bool,
+    ) -> Result<(), DataPlaneError> {
         Ok(())
     }
 
@@ -91,7 +95,7 @@ pub trait DataPlane: Send {
     /// # Errors
     ///
     /// Fails if the workers or the eBPF programs could not be updated.
-    fn set_af_xdp(&mut self, _id: PortId, _af_xdp: bool) -> Result<(), DataPlaneError> {
+    fn set_af_xdp(&mut self, _id: InterfaceId, _af_xdp: bool) -> Result<(), DataPlaneError> {
         Ok(())
     }
 
@@ -100,25 +104,25 @@ pub trait DataPlane: Send {
 
     /// Sets whether a pod runs its own XDP program on its end of the veth pair. If so, the datapath
     /// delivers packets to the pod in such a way that they pass through that program.
-    /// [`attach_port`](Self::attach_port) resets the setting to `false`.
+    /// [`attach_interface`](Self::attach_interface) resets the setting to `false`.
     ///
     /// # Errors
     ///
     /// Fails if the eBPF programs could not be updated.
-    fn set_own_xdp(&mut self, _id: PortId, _enabled: bool) -> Result<(), DataPlaneError> {
+    fn set_own_xdp(&mut self, _id: InterfaceId, _enabled: bool) -> Result<(), DataPlaneError> {
         Ok(())
     }
 
-    /// Undoes [`attach_port`](Self::attach_port). The interface may be gone.
+    /// Undoes [`attach_interface`](Self::attach_interface). The interface may be gone.
     ///
     /// # Errors
     ///
     /// Fails if cleanup is incomplete. The pod interface still counts as detached.
-    fn detach_port(&mut self, id: PortId) -> Result<(), DataPlaneError>;
+    fn detach_interface(&mut self, id: InterfaceId) -> Result<(), DataPlaneError>;
 
     /// Releases the ID of a detached pod interface, so that the next pod that gets this ID does not
     /// inherit the old interface's counters.
-    fn forget_port(&mut self, id: PortId);
+    fn forget_interface(&mut self, id: InterfaceId);
 
     /// Adds a steering filter to the underlay interface's XDP program. The filter makes the program
     /// pass packets for the pod IP `address` to the datapath's userspace workers.
@@ -326,7 +330,7 @@ pub struct VethEnds {
 #[derive(Clone, Copy, Debug)]
 pub struct MemifPod<'a> {
     /// The ID of the pod interface.
-    pub id: PortId,
+    pub id: InterfaceId,
     /// The pod's veth pair.
     pub veth: VethEnds,
     /// The pod's addresses, memif ports and network namespace.

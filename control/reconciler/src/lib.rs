@@ -52,7 +52,7 @@ pub use fallback::{
 pub use netns_id::NetnsId;
 pub use next_hop::overlay_mtu;
 pub use options::{
-    AgentOptions, FallbackOptions, HostPort, NetworkOptions, OptionsError, PortOptions,
+    AgentOptions, FallbackOptions, HostPort, InterfaceOptions, NetworkOptions, OptionsError,
     RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
 pub use preview::{StartupPreview, preview};
@@ -62,7 +62,7 @@ pub use server_interface::{
     ServerInterfaceError, ensure_server_interface, remove_server_interface,
 };
 pub use status::{
-    AgentStatus, FallbackStatus, FirstHop, MtuSource, NarrowPaths, PortState, PortStatus,
+    AgentStatus, FallbackStatus, FirstHop, InterfaceState, InterfaceStatus, MtuSource, NarrowPaths,
     RouteList, RouteState, RouteStatus, ShapingDrops, ShapingStatus, StatusHandle,
 };
 pub use sysctls::store::record_netns;

@@ -10,7 +10,7 @@ use viaduct_netlink::{
     RouteMtu, UdpFlow, XdpMode,
 };
 
-use crate::options::{PortOptions, UnderlayOptions};
+use crate::options::{InterfaceOptions, UnderlayOptions};
 
 /// The observed state of the underlay interface.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct ObservedUnderlay {
 
 /// The observed state of a pod's interface.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ObservedPort {
+pub(crate) struct ObservedInterface {
     /// The pod's interface, or `None` if it does not exist. The interface is found even if it has
     /// been renamed.
     pub(crate) link: Option<LinkInfo>,
@@ -88,13 +88,13 @@ pub(crate) async fn underlay(
 
 /// Reads a pod's interface, MAC and XDP state. `tracked_index` is the interface's last known
 /// ifindex, or 0 if there is none.
-pub(crate) async fn port(
+pub(crate) async fn interface(
     kernel: &Kernel,
-    options: &PortOptions,
+    options: &InterfaceOptions,
     tracked_index: u32,
-) -> Result<ObservedPort, KernelError> {
+) -> Result<ObservedInterface, KernelError> {
     let Some(link) = link(kernel, &options.interface, tracked_index).await? else {
-        return Ok(ObservedPort::default());
+        return Ok(ObservedInterface::default());
     };
     let peer = kernel.peer(&link).await.unwrap_or_else(|error| {
         debug!(pod = %options.name, %error, "cannot look up the pod's veth peer");
@@ -107,7 +107,7 @@ pub(crate) async fn port(
         Some(known) => Some(known),
         None => pod_mac(kernel, options, &link).await?,
     };
-    Ok(ObservedPort {
+    Ok(ObservedInterface {
         link: Some(link),
         mac,
         own_xdp,
@@ -181,7 +181,7 @@ async fn link(
 /// that a later call can succeed.
 async fn pod_mac(
     kernel: &Kernel,
-    options: &PortOptions,
+    options: &InterfaceOptions,
     link: &LinkInfo,
 ) -> Result<Option<MacAddr>, KernelError> {
     for &address in &options.addresses {

@@ -22,12 +22,12 @@ pub struct StartupPreview {
     pub underlay_problem: Option<String>,
     /// The interface of each pod, in the order in which the agent's options list the pods. An
     /// element is `None` if the interface does not exist.
-    pub ports: Vec<Option<LinkInfo>>,
+    pub interfaces: Vec<Option<LinkInfo>>,
     /// A warning if the underlay's MTU is too small for IPv6 pod traffic.
     pub mtu_problem: Option<String>,
     /// The pods that would be down if an agent started. Each element holds the pod's index in the
     /// agent's options, and the reason why the pod would be down.
-    pub port_problems: Vec<(usize, String)>,
+    pub interface_problems: Vec<(usize, String)>,
     /// The routes that would be unusable if an agent started. Each element holds the route's index
     /// in the agent's options, and the reason why the route would be unusable.
     pub route_problems: Vec<(usize, String)>,
@@ -65,15 +65,15 @@ pub async fn preview(
         problem.map(|problem| format!("{problem}; {}", problem.remedy(&wanted.name)));
     preview.underlay = underlay.link;
     preview.mtu_problem = mtu_problem(&preview, options);
-    for (index, port) in options.ports.iter().enumerate() {
-        let seen = observe::port(kernel, port, 0).await?;
+    for (index, interface) in options.interfaces.iter().enumerate() {
+        let seen = observe::interface(kernel, interface, 0).await?;
         if let Err(reason) = reconciler::check_attachable(&seen) {
-            let remedy = reason.remedy(&port.interface);
+            let remedy = reason.remedy(&interface.interface);
             preview
-                .port_problems
+                .interface_problems
                 .push((index, format!("{reason}; {remedy}")));
         }
-        preview.ports.push(seen.link);
+        preview.interfaces.push(seen.link);
     }
     let host = observe::host(kernel).await?;
     for (index, route) in options.routes.iter().enumerate() {

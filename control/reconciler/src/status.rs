@@ -16,7 +16,7 @@ pub type NarrowPaths = Arc<BTreeMap<IpAddr, u16>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentStatus {
     /// This node's pods, ordered by ID.
-    pub ports: Vec<PortStatus>,
+    pub interfaces: Vec<InterfaceStatus>,
     /// The routes to other nodes, in the order in which the agent's options list them.
     pub routes: RouteList,
     /// The paths that are narrower than the underlay interface.
@@ -38,7 +38,7 @@ pub struct AgentStatus {
     /// Advice for fixing `underlay_problem`.
     pub underlay_mend: Option<String>,
     /// The kernel fallback's status, or `None` if it is disabled.
-    pub slow_path: Option<FallbackStatus>,
+    pub kernel_fallback: Option<FallbackStatus>,
     /// The status of the bandwidth limits.
     pub shaping: ShapingStatus,
 }
@@ -107,8 +107,8 @@ pub struct ShapingDrops {
 
 /// The status of a local pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortStatus {
-    /// The pod's `PortId`.
+pub struct InterfaceStatus {
+    /// The pod's `InterfaceId`.
     pub id: u16,
     /// The pod's name.
     pub name: String,
@@ -125,12 +125,12 @@ pub struct PortStatus {
     /// The pod's MAC, if known.
     pub mac: Option<MacAddr>,
     /// Whether the datapath forwards the pod's packets.
-    pub state: PortState,
+    pub state: InterfaceState,
     /// The ifindex that the datapath is attached to, if any.
     pub attached_index: Option<u32>,
 }
 
-impl PortStatus {
+impl InterfaceStatus {
     /// Returns whether the pod may send from `address`.
     pub fn has_source(&self, address: IpAddr) -> bool {
         self.addresses.contains(&address)
@@ -140,7 +140,7 @@ impl PortStatus {
 
 /// Whether the datapath forwards a pod's packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PortState {
+pub enum InterfaceState {
     /// The datapath is attached and forwards the pod's packets.
     Up,
     /// The kernel handles the pod by design, because a network policy selects it.

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use ipnet::IpNet;
 use proptest::prelude::{Strategy, any};
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::{FibReader, NetworkId, PortId};
+use viaduct_fib::{FibReader, InterfaceId, NetworkId};
 use viaduct_netlink::{InterfaceAddress, KernelNextHop, LinkInfo, Neighbour, NeighbourState};
 
 use crate::data_plane::{DataPlane, DataPlaneError, PodAttachParams};
-use crate::observe::{ObservedPath, ObservedPort, ObservedUnderlay, ObservedVtep};
+use crate::observe::{ObservedInterface, ObservedPath, ObservedUnderlay, ObservedVtep};
 use crate::options::{
-    AgentOptions, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
+    AgentOptions, InterfaceOptions, NetworkOptions, RouteOptions, UnderlayAddresses,
+    UnderlayOptions,
 };
 
 /// The remote node's VTEP address.
@@ -29,7 +30,7 @@ pub(crate) const fn mac(last: u8) -> MacAddr {
 /// and pod `b` has one.
 pub(crate) fn options() -> AgentOptions {
     let prefixes = |all: &[&str]| all.iter().map(|p| p.parse().unwrap()).collect();
-    let port = |name: &str, addresses: &[&str]| PortOptions {
+    let endpoint = |name: &str, addresses: &[&str]| InterfaceOptions {
         af_xdp: false,
         container: false,
         host_ports: Vec::new(),
@@ -64,9 +65,9 @@ pub(crate) fn options() -> AgentOptions {
             pod_prefixes: prefixes(&["10.42.1.0/24", "fd00:42:1::/64"]),
             cluster_prefixes: prefixes(&["10.42.0.0/16", "fd00:42::/32"]),
         }],
-        ports: vec![
-            port("a", &["10.42.1.10", "fd00:42:1::10"]),
-            port("b", &["10.42.1.11"]),
+        interfaces: vec![
+            endpoint("a", &["10.42.1.10", "fd00:42:1::10"]),
+            endpoint("b", &["10.42.1.11"]),
         ],
         routes: vec![RouteOptions {
             network: 0,
@@ -81,7 +82,7 @@ pub(crate) fn options() -> AgentOptions {
         .into(),
         peers: Vec::new(),
         gossip_port: None,
-        keep_ports: false,
+        keep_interfaces: false,
         fallback: None,
     }
 }
@@ -164,16 +165,16 @@ pub(crate) fn on_underlay(all: &[&str]) -> Vec<InterfaceAddress> {
 }
 
 /// Returns the observed state of the interface of test pod `a`, with the ifindex `index`.
-pub(crate) fn pod(index: u32) -> ObservedPort {
-    ObservedPort {
+pub(crate) fn pod(index: u32) -> ObservedInterface {
+    ObservedInterface {
         link: Some(link(index, "pod-a")),
         mac: Some(mac(0x10)),
         own_xdp: false,
     }
 }
 
-pub(crate) fn no_pod() -> ObservedPort {
-    ObservedPort {
+pub(crate) fn no_pod() -> ObservedInterface {
+    ObservedInterface {
         link: None,
         mac: None,
         own_xdp: false,
@@ -289,9 +290,9 @@ impl DataPlane for MockDataPlane {
         self.log.record(call)
     }
 
-    fn forget_port(&mut self, _: PortId) {}
+    fn forget_interface(&mut self, _: InterfaceId) {}
 
-    fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError> {
+    fn set_interface_mac(&mut self, id: InterfaceId, mac: MacAddr) -> Result<(), DataPlaneError> {
         self.log.record(format!("mac {} {mac}", id.0))
     }
 
@@ -308,20 +309,20 @@ impl DataPlane for MockDataPlane {
         Ok(())
     }
 
-    fn attach_port(
+    fn attach_interface(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         _: PodAttachParams<'_>,
         link: &LinkInfo,
     ) -> Result<(), DataPlaneError> {
         assert!(
-            self.reader.load().port(id).is_some(),
+            self.reader.load().interface(id).is_some(),
             "attached before published"
         );
         self.log.record(format!("attach {} {}", id.0, link.index))
     }
 
-    fn detach_port(&mut self, id: PortId) -> Result<(), DataPlaneError> {
+    fn detach_interface(&mut self, id: InterfaceId) -> Result<(), DataPlaneError> {
         self.log.record(format!("detach {}", id.0))
     }
 

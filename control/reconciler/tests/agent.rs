@@ -14,8 +14,8 @@ use viaduct_encap::MacAddr;
 use viaduct_fib::{FibPublisher, FibReaderFactory, NextHopState, TunnelId};
 use viaduct_netlink::Kernel;
 use viaduct_reconciler::{
-    Agent, AgentOptions, Endpoint, PortOptions, PortState, PortStatus, RouteOptions, RouteState,
-    RouteStatus, StatusHandle, UnderlayAddresses,
+    Agent, AgentOptions, Endpoint, InterfaceOptions, InterfaceState, InterfaceStatus, RouteOptions,
+    RouteState, RouteStatus, StatusHandle, UnderlayAddresses,
 };
 
 const NODE_MAC: MacAddr = MacAddr([2, 0, 0, 0, 1, 1]);
@@ -61,7 +61,7 @@ impl AgentTopology {
 
 fn options() -> AgentOptions {
     AgentOptions {
-        ports: vec![PortOptions {
+        interfaces: vec![InterfaceOptions {
             af_xdp: false,
             container: false,
             host_ports: Vec::new(),
@@ -102,11 +102,15 @@ impl RunningAgent {
         eventually(what, look).await
     }
 
-    async fn port(&self, what: &str, predicate: impl Fn(&PortStatus) -> bool) -> PortStatus {
+    async fn interface(
+        &self,
+        what: &str,
+        predicate: impl Fn(&InterfaceStatus) -> bool,
+    ) -> InterfaceStatus {
         let look = async || {
             self.status
                 .get()
-                .ports
+                .interfaces
                 .first()
                 .filter(|p| predicate(p))
                 .cloned()
@@ -240,24 +244,25 @@ fn tunnels_follow_the_underlay() {
 fn pods_come_and_go() {
     let site = AgentTopology::new();
     let test = async |agent: &RunningAgent| {
-        let port = agent
-            .port("first", |port| port.state == PortState::Up)
+        let interface = agent
+            .interface("first", |interface| interface.state == InterfaceState::Up)
             .await;
-        assert_eq!(port.mac, Some(POD_MAC));
+        assert_eq!(interface.mac, Some(POD_MAC));
         let up = ["attach 1 pod-a", "admit 1 10.42.1.10"];
         assert_eq!(agent.recorder.calls()[1..], up);
 
         site.pod.ip("link del eth0");
-        let down = |port: &PortStatus| matches!(port.state, PortState::Down { .. });
-        agent.port("gone", down).await;
+        let down =
+            |interface: &InterfaceStatus| matches!(interface.state, InterfaceState::Down { .. });
+        agent.interface("gone", down).await;
         assert_eq!(agent.recorder.calls(), ["expel 1 10.42.1.10", "detach 1"]);
-        assert_eq!(agent.readers.reader().load().ports().count(), 0);
+        assert_eq!(agent.readers.reader().load().interfaces().count(), 0);
 
         let second = MacAddr([2, 0, 0, 0, 2, 2]);
         site.add_pod(second);
-        let back = |port: &PortStatus| port.attached_index.is_some();
-        let again = agent.port("back", back).await;
-        assert_ne!(again.attached_index, port.attached_index);
+        let back = |interface: &InterfaceStatus| interface.attached_index.is_some();
+        let again = agent.interface("back", back).await;
+        assert_ne!(again.attached_index, interface.attached_index);
         assert_eq!(agent.recorder.calls(), up);
 
         // The pod sends an ARP request, so the host learns its MAC and emits a neighbour event.
@@ -277,7 +282,7 @@ fn pods_come_and_go() {
             .await;
         });
         agent
-            .port("its new MAC", |port| port.mac == Some(third))
+            .interface("its new MAC", |interface| interface.mac == Some(third))
             .await;
         assert_eq!(agent.recorder.calls(), [format!("mac 1 {third}")]);
     };
@@ -297,14 +302,14 @@ fn startup_reports_missing_interfaces_and_recovers() {
     };
     site.node.run(|| async {
         let mut without = options();
-        let mut missing = without.ports[0].clone();
+        let mut missing = without.interfaces[0].clone();
         missing.endpoint.name = "b".into();
         missing.endpoint.interface = "pod-b".into();
         missing.endpoint.addresses = vec!["10.42.1.11".parse().unwrap()];
-        without.ports.insert(0, missing);
+        without.interfaces.insert(0, missing);
         let (_, status, calls) = start(without).await;
-        assert!(matches!(&status.ports[0].state, PortState::Down { reason, .. } if reason.contains("does not exist")));
-        assert_eq!(status.ports[1].state, PortState::Up);
+        assert!(matches!(&status.interfaces[0].state, InterfaceState::Down { reason, .. } if reason.contains("does not exist")));
+        assert_eq!(status.interfaces[1].state, InterfaceState::Up);
         assert_eq!(calls, ["underlay eth1", "attach 2 pod-a", "admit 1 10.42.1.10"]);
 
         let mut without = options();

@@ -28,7 +28,7 @@ struct identity {
 // A value of `flow.has_nat`: `nat` and `nat_tuple` hold a NAT that needs no revalidation.
 #define NAT_LOADED 4
 
-#define PORT_ID_HINTS 256
+#define INTERFACE_ID_HINTS 256
 
 struct scratch {
 	__u64 flow_lookups; // in the flow table; tests/datapath/flow_lookups.rs reads this field
@@ -64,7 +64,7 @@ struct scratch {
 		__u8 stage; // for a flow that goes to the worker; 0 for memif
 		bool may_be_gso;
 	} xsk;
-	__u16 port_ids[PORT_ID_HINTS]; // by ifindex (fib.h)
+	__u16 interface_ids[INTERFACE_ID_HINTS]; // by ifindex (fib.h)
 	struct flow_ref ref; // for all other lookups, which are in the default network
 	struct flow_tuple tuple;
 	// The next three fields are for nat.h.

@@ -159,7 +159,7 @@ static __always_inline bool antispoof_allows(const struct antispoof_info *info,
 		return false;
 	}
 	if (dev->no_kernel_fallback && !info->ndisc_type) {
-		count_outcome(OUTCOME_NO_SLOW_PATH);
+		count_outcome(OUTCOME_NO_KERNEL_FALLBACK);
 		return false;
 	}
 	vtep.address = info->daddr;

@@ -106,7 +106,7 @@ static __always_inline __u32 set_ecn(const struct packet_info *pkt, void *ip, __
 // A parsed VXLAN packet, and its destination. The inner packet is in `scratch->pkt`.
 struct decap_info {
 	struct outer_info outer;
-	struct port_ref dst;
+	struct interface_ref dst;
 	struct ethhdr *inner_eth;
 	__u32 outer_len; // the bytes to remove
 	__u8 ecn; // the inner ECN field after decapsulation
@@ -167,15 +167,15 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	    !addr_equal(&owner->vtep, &decap->outer.saddr))
 		return false;
 	dst_route = lookup_route(network->id, decap->outer.vni, &scratch->pkt.daddr);
-	decap->dst = lookup_port(dst_route.id);
+	decap->dst = lookup_interface(dst_route.id);
 	// A packet for this node itself may be a reply to an external client that was SNATed.
 	decap->maybe_nat_reply = network->id == DEFAULT_NETWORK && dst_route.type == ROUTE_NONE &&
 				 dst_route.in_cluster != FOR_WORKERS;
 	decap->is_for_node = dst_route.in_cluster == FOR_KERNEL;
 	scratch->wire_len = measure_segments(&scratch->pkt, gso_size);
-	if (dst_route.type != ROUTE_LOCAL || !decap->dst.port)
+	if (dst_route.type != ROUTE_LOCAL || !decap->dst.entry)
 		return false;
-	if (scratch->wire_len > decap->dst.port->mtu)
+	if (scratch->wire_len > decap->dst.entry->mtu)
 		note_too_big(scratch, eth, end);
 	// Conntrack needs a node's TCP replies (steering.h).
 	if (!src_route.in_cluster && scratch->pkt.protocol == IPPROTO_TCP)
@@ -183,12 +183,12 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	set_flow_origin(scratch, network->id, node_number(&decap->outer.saddr), decap->outer.vni,
 			HANDLER_FAST_PATH);
 	flags = src_route.in_cluster * TRACK_BETWEEN_PODS |
-		decap->dst.port->policy_enforced * TRACK_ENFORCED;
+		decap->dst.entry->policy_enforced * TRACK_ENFORCED;
 	if (track_on_fast_path(scratch, flags | decap->track_flags) == FLOW_FORWARD)
 		return true;
 	decap->maybe_nat_reply = scratch->flow.action == FLOW_NAT_REPLY;
 	if (scratch->flow.action == FLOW_FOLLOWS &&
-	    (!decap->dst.port->forward_to || scratch->wire_len > decap->dst.port->mtu))
+	    (!decap->dst.entry->forward_to || scratch->wire_len > decap->dst.entry->mtu))
 		scratch->flow.action = FLOW_FORWARD;
 	return false;
 }

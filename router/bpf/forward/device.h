@@ -17,7 +17,7 @@ struct device_entry {
 	__u8 mac[6]; // the pod's MAC; on the underlay, the interface's own, or zero while unknown
 	__u8 no_kernel_fallback; // 1: the kernel does not forward the pod's network
 	__u8 native_veth; // 1: a veth with native XDP
-	__u16 port_id;
+	__u16 interface_id;
 	__u8 bypasses_workers; // 1: the kernel enforces the pod's policies or bandwidth limit
 	__u8 generic_xdp; // 1: XDP runs in generic mode
 	__u32 first_worker; // the owner of queue 0

@@ -17,16 +17,16 @@ volatile const __u32 has_fast_path = 1;
 volatile const __u32 native_routing = 0;
 
 // These limits must match router/fib/src/ids.rs.
-#define MAX_PORTS 4096
+#define MAX_INTERFACES 4096
 #define MAX_NEXT_HOPS 65536
 
 // The ID of the first configured network, which has a kernel fallback.
 #define DEFAULT_NETWORK 0
 // The port ID of the underlay interface.
-#define UNDERLAY_PORT 0
+#define UNDERLAY_INTERFACE 0
 
 // A pod interface, or the underlay interface. The underlay has no network and no pod MAC.
-struct port {
+struct pod_interface {
 	__u32 ifindex;
 	__u32 vni;
 	__u16 network;
@@ -73,7 +73,7 @@ struct prefix_lengths {
 };
 
 // Maps an ifindex to a port ID.
-DEFINE_MAP_NO_PREALLOC(links, BPF_MAP_TYPE_HASH, MAX_PORTS, __u32, __u32);
+DEFINE_MAP_NO_PREALLOC(links, BPF_MAP_TYPE_HASH, MAX_INTERFACES, __u32, __u32);
 // Maps a local pod's address to its port ID.
 DEFINE_MAP_NO_PREALLOC(locals, BPF_MAP_TYPE_HASH, 65536, struct local_address_key, __u32);
 // Maps a remote prefix, per network ID, to a next hop ID. A longest-prefix match takes one lookup
@@ -83,7 +83,7 @@ DEFINE_MAP_NO_PREALLOC(remotes, BPF_MAP_TYPE_HASH, 1048576, struct prefix_key, _
 DEFINE_ARRAY(lengths_in_use, 2, struct prefix_lengths);
 
 // Indexed by ID. Unused entries are all zero.
-DEFINE_ARRAY(ports, MAX_PORTS, struct port);
+DEFINE_ARRAY(ports, MAX_INTERFACES, struct pod_interface);
 DEFINE_ARRAY(next_hops, MAX_NEXT_HOPS, struct next_hop);
 // The first path of each next hop. Few next hops have more than one.
 DEFINE_ARRAY(first_paths, MAX_NEXT_HOPS, struct tunnel_path);
@@ -153,34 +153,34 @@ static __always_inline const struct fast_path_generation *current_generation(voi
 }
 
 // An entry of `ports` with its ID. `port` is NULL if the lookup failed.
-struct port_ref {
+struct interface_ref {
 	__u32 id;
-	struct port *port;
+	struct pod_interface *entry;
 };
 
-static __always_inline struct port_ref lookup_port(__u32 id)
+static __always_inline struct interface_ref lookup_interface(__u32 id)
 {
-	struct port_ref ref = { .id = id, .port = bpf_map_lookup_elem(&ports, &id) };
+	struct interface_ref ref = { .id = id, .entry = bpf_map_lookup_elem(&ports, &id) };
 
 	return ref;
 }
 
-static __always_inline struct port_ref lookup_port_by_ifindex(__u32 ifindex)
+static __always_inline struct interface_ref lookup_interface_by_ifindex(__u32 ifindex)
 {
 	__u32 *id = bpf_map_lookup_elem(&links, &ifindex);
-	struct port_ref none = {};
+	struct interface_ref none = {};
 
-	return id ? lookup_port(*id) : none;
+	return id ? lookup_interface(*id) : none;
 }
 
 // Returns the port of the ingress interface. A per-CPU cache of port IDs avoids the hash lookup.
-static __always_inline struct port_ref lookup_ingress_port(struct scratch *scratch, __u32 ifindex)
+static __always_inline struct interface_ref lookup_ingress_interface(struct scratch *scratch, __u32 ifindex)
 {
-	__u16 *hint = &scratch->port_ids[ifindex % PORT_ID_HINTS];
-	struct port_ref ref = lookup_port(*hint);
+	__u16 *hint = &scratch->interface_ids[ifindex % INTERFACE_ID_HINTS];
+	struct interface_ref ref = lookup_interface(*hint);
 
-	if (ref.id == UNDERLAY_PORT || !ref.port || ref.port->ifindex != ifindex) {
-		ref = lookup_port_by_ifindex(ifindex);
+	if (ref.id == UNDERLAY_INTERFACE || !ref.entry || ref.entry->ifindex != ifindex) {
+		ref = lookup_interface_by_ifindex(ifindex);
 		*hint = ref.id;
 	}
 	return ref;

@@ -55,7 +55,7 @@ static __always_inline __u64 *lookup_lease(__u32 hop_id, bool is_ipv6)
 }
 
 // Returns whether a pod's packet may be sent to a next hop unencapsulated.
-static __always_inline bool may_send_native(const struct packet_info *pkt, const struct port *src,
+static __always_inline bool may_send_native(const struct packet_info *pkt, const struct pod_interface *src,
 					    __u32 hop_id, enum fast_path_mode mode)
 {
 	__u64 *deadline;

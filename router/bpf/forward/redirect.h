@@ -21,26 +21,26 @@ DEFINE_MAP(overlays, BPF_MAP_TYPE_HASH, 4, __u32, __u32);
 
 // Redirects a finished frame to a pod. `bpf_redirect_peer` bypasses XDP on the pod's end of the
 // veth, so a pod with its own XDP program gets the frame through the veth pair.
-static __always_inline int redirect_to_pod(struct __sk_buff *skb, const struct port *port)
+static __always_inline int redirect_to_pod(struct __sk_buff *skb, const struct pod_interface *interface)
 {
-	if (!port->by_veth)
-		return bpf_redirect_peer(port->ifindex, 0);
+	if (!interface->by_veth)
+		return bpf_redirect_peer(interface->ifindex, 0);
 	// This path crosses the interlock. The fast path forwards only flows that policy allows.
 	skb->priority = allowed_priority;
-	return bpf_redirect(port->ifindex, 0);
+	return bpf_redirect(interface->ifindex, 0);
 }
 
 // Returns whether the fast path may deliver an IP packet of `wire_len` bytes to a pod.
-static __always_inline bool can_deliver(struct __sk_buff *skb, const struct port *port,
+static __always_inline bool can_deliver(struct __sk_buff *skb, const struct pod_interface *interface,
 					__u32 wire_len, enum fast_path_mode mode)
 {
-	return port && port->forward_to && wire_len <= port->mtu &&
-	       (mode == MODE_MANAGED || interface_exists(skb, port->ifindex));
+	return interface && interface->forward_to && wire_len <= interface->mtu &&
+	       (mode == MODE_MANAGED || interface_exists(skb, interface->ifindex));
 }
 
 // Decrements the TTL, rewrites the MACs and redirects the packet to a local pod.
 static __always_inline int deliver(struct __sk_buff *skb, struct packet_info *pkt, __u32 src_id,
-				   const struct port_ref *dst)
+				   const struct interface_ref *dst)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
@@ -48,20 +48,20 @@ static __always_inline int deliver(struct __sk_buff *skb, struct packet_info *pk
 	if (!ip_header_in_bounds(eth + 1, end))
 		return TC_ACT_SHOT;
 	update_skb_csum(skb, decrement_ttl(pkt, eth + 1));
-	copy_mac(eth->h_dest, dst->port->mac);
-	copy_mac(eth->h_source, dst->port->gateway_mac);
+	copy_mac(eth->h_dest, dst->entry->mac);
+	copy_mac(eth->h_source, dst->entry->gateway_mac);
 	count_packet(src_id, COUNTER_RX, pkt);
 	count_packet(dst->id, COUNTER_TX, pkt);
 	// The original destination MAC may have made the packet PACKET_OTHERHOST.
 	if (skb->pkt_type != PACKET_HOST)
 		bpf_skb_change_type(skb, PACKET_HOST);
-	return redirect_to_pod(skb, dst->port);
+	return redirect_to_pod(skb, dst->entry);
 }
 
 // Sends a packet through the kernel's VXLAN device, which computes the outer UDP checksum. The
 // device's FDB selects the remote node by the destination MAC.
 static __always_inline int redirect_to_vxlan_device(struct __sk_buff *skb, struct packet_info *pkt,
-						    const struct port_ref *src,
+						    const struct interface_ref *src,
 						    const struct tunnel_path *path)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -70,19 +70,19 @@ static __always_inline int redirect_to_vxlan_device(struct __sk_buff *skb, struc
 	__u32 *ifindex;
 
 	ifindex = bpf_map_lookup_elem(&overlays, &over_ipv6);
-	if (src->port->network != DEFAULT_NETWORK || !ifindex || !ip_header_in_bounds(eth + 1, end))
+	if (src->entry->network != DEFAULT_NETWORK || !ifindex || !ip_header_in_bounds(eth + 1, end))
 		return TC_ACT_UNSPEC;
 	copy_inner_macs(eth, path);
 	update_skb_csum(skb, decrement_ttl(pkt, eth + 1));
 	count_packet(src->id, COUNTER_RX, pkt);
-	count_packet(UNDERLAY_PORT, COUNTER_TX, pkt);
+	count_packet(UNDERLAY_INTERFACE, COUNTER_TX, pkt);
 	return bpf_redirect(*ifindex, 0);
 }
 
 // The entries that are needed to send a packet to another node.
 struct tunnel_egress {
 	struct next_hop *hop;
-	struct port *underlay;
+	struct pod_interface *underlay;
 	struct tunnel_path *path;
 	__u32 hash; // the flow hash
 };
@@ -91,7 +91,7 @@ struct tunnel_egress {
 static __always_inline bool lookup_egress(const struct packet_info *pkt, __u32 hop_id,
 					  __u32 wire_len, struct tunnel_egress *egress)
 {
-	__u32 underlay_id = UNDERLAY_PORT;
+	__u32 underlay_id = UNDERLAY_INTERFACE;
 
 	egress->hash = flow_hash(pkt);
 	egress->hop = bpf_map_lookup_elem(&next_hops, &hop_id);
@@ -131,7 +131,7 @@ static __always_inline int encap_and_redirect(struct __sk_buff *skb, struct pack
 	if (ret != TC_ACT_OK)
 		return ret;
 	count_packet(src_id, COUNTER_RX, pkt);
-	count_packet(UNDERLAY_PORT, COUNTER_TX, pkt);
+	count_packet(UNDERLAY_INTERFACE, COUNTER_TX, pkt);
 	return mode == MODE_STANDALONE ? bpf_redirect_neigh(egress->underlay->ifindex, 0, 0, 0) :
 					 bpf_redirect(egress->underlay->ifindex, 0);
 }
@@ -147,13 +147,13 @@ static __always_inline int redirect_native(struct __sk_buff *skb, struct packet_
 	__builtin_memcpy(eth, egress->path->header, 2 * ETH_ALEN);
 	update_skb_csum(skb, decrement_ttl(pkt, eth + 1));
 	count_packet(src_id, COUNTER_RX, pkt);
-	count_packet(UNDERLAY_PORT, COUNTER_TX, pkt);
+	count_packet(UNDERLAY_INTERFACE, COUNTER_TX, pkt);
 	return bpf_redirect(egress->underlay->ifindex, 0);
 }
 
 // Sends a pod's packet to another node.
 static __always_inline int forward_to_node(struct __sk_buff *skb, struct packet_info *pkt,
-					   const struct port_ref *src, __u32 hop_id, __u32 wire_len,
+					   const struct interface_ref *src, __u32 hop_id, __u32 wire_len,
 					   enum fast_path_mode mode)
 {
 	struct tunnel_egress egress;
@@ -161,7 +161,7 @@ static __always_inline int forward_to_node(struct __sk_buff *skb, struct packet_
 	if (!lookup_egress(pkt, hop_id, wire_len, &egress))
 		return TC_ACT_UNSPEC;
 	// A pod's DSCP must not reach the underlay unless the network copies it.
-	if (may_send_native(pkt, src->port, hop_id, mode) &&
+	if (may_send_native(pkt, src->entry, hop_id, mode) &&
 	    outer_tos(pkt, egress.path) == pkt->tos)
 		return redirect_native(skb, pkt, src->id, &egress);
 	// With several ECMP paths, the kernel's VXLAN device would choose by addresses alone.

@@ -9,7 +9,7 @@
 #include "../base/maps.h"
 #include "trace.h"
 
-// Set by the loader: 0 disables capture. benches/hooks.rs uses that to measure its idle cost.
+// Set by the loader: 0 disables capture. benches/ebpf.rs uses that to measure its idle cost.
 volatile const __u32 captures_packets = 1;
 
 #define MAX_FILTER_ADDRESSES 16

@@ -7,12 +7,12 @@
 #include "../forward/fib.h"
 #include "../base/maps.h"
 
-enum port_counter {
+enum interface_counter {
 	COUNTER_RX, // forwarded from the interface by the fast path
 	COUNTER_TX, // forwarded to the interface by the fast path
 	COUNTER_UPCALL_FULL, // received from the interface, and dropped by the upcall quota
-	COUNTER_PASSED, // to the kernel: at its VXLAN device for UNDERLAY_PORT, and for ALL_PODS
-	COUNTERS_PER_PORT
+	COUNTER_PASSED, // to the kernel: at its VXLAN device for UNDERLAY_INTERFACE, and for ALL_PODS
+	COUNTERS_PER_INTERFACE
 };
 
 // The entry whose COUNTER_PASSED has the kernel's other packets: from all pods, and from hosts to pods.
@@ -24,16 +24,16 @@ struct traffic_counter {
 };
 
 // One entry per interface, because the kernel allocates each entry of a per-CPU array separately.
-struct port_counters {
-	struct traffic_counter counters[COUNTERS_PER_PORT];
+struct interface_counters {
+	struct traffic_counter counters[COUNTERS_PER_INTERFACE];
 };
 
-DEFINE_PERCPU_ARRAY(port_counters, MAX_PORTS, struct port_counters);
+DEFINE_PERCPU_ARRAY(interface_counters, MAX_INTERFACES, struct interface_counters);
 
-static __always_inline void counter_add(__u32 port_id, enum port_counter counter, __u32 packets,
+static __always_inline void counter_add(__u32 interface_id, enum interface_counter counter, __u32 packets,
 					__u32 bytes)
 {
-	struct port_counters *port = bpf_map_lookup_elem(&port_counters, &port_id);
+	struct interface_counters *port = bpf_map_lookup_elem(&interface_counters, &interface_id);
 
 	if (port) {
 		port->counters[counter].packets += packets;
@@ -41,10 +41,10 @@ static __always_inline void counter_add(__u32 port_id, enum port_counter counter
 	}
 }
 
-static __always_inline void count_packet(__u32 port_id, enum port_counter counter,
+static __always_inline void count_packet(__u32 interface_id, enum interface_counter counter,
 					 const struct packet_info *pkt)
 {
-	counter_add(port_id, counter, pkt->wire_packets, pkt->wire_bytes);
+	counter_add(interface_id, counter, pkt->wire_packets, pkt->wire_bytes);
 }
 
 #endif

@@ -162,7 +162,7 @@ __noinline int route_to_external(struct __sk_buff *skb, __u32 underlay_ifindex)
 }
 
 // Applies NAT, and sends the packet unencapsulated through the underlay, as for an external client.
-// `src_id` is the sending pod's port ID, or UNDERLAY_PORT if that pod is on another node.
+// `src_id` is the sending pod's port ID, or UNDERLAY_INTERFACE if that pod is on another node.
 __noinline int nat_to_external(struct __sk_buff *skb, __u32 src_id)
 {
 	struct scratch *scratch = get_scratch();
@@ -180,14 +180,14 @@ __noinline int nat_to_external(struct __sk_buff *skb, __u32 src_id)
 		return TC_ACT_SHOT;
 	update_skb_csum(skb, decrement_ttl(&scratch->pkt, ip));
 	count_packet(src_id, COUNTER_RX, &scratch->pkt);
-	count_packet(UNDERLAY_PORT, COUNTER_TX, &scratch->pkt);
+	count_packet(UNDERLAY_INTERFACE, COUNTER_TX, &scratch->pkt);
 	neigh.nh_family = scratch->fib_params.family;
 	__builtin_memcpy(neigh.ipv6_nh, scratch->fib_params.ipv6_dst, 16);
 	return bpf_redirect_neigh(scratch->fib_params.ifindex, &neigh, sizeof(neigh), 0);
 }
 
 // Applies NAT, and tunnels the packet to another node. `src_id` is the sending pod's port ID, or
-// UNDERLAY_PORT for an external client.
+// UNDERLAY_INTERFACE for an external client.
 __noinline int nat_to_node(struct __sk_buff *skb, __u32 src_id, __u32 hop_id, __u32 mode)
 {
 	struct scratch *scratch = get_scratch();
@@ -208,7 +208,7 @@ __noinline int nat_to_node(struct __sk_buff *skb, __u32 src_id, __u32 hop_id, __
 	ret = nat_rewrite(skb);
 	if (ret != TC_ACT_OK)
 		return ret;
-	if (src_id == UNDERLAY_PORT)
+	if (src_id == UNDERLAY_INTERFACE)
 		trace_as_host_packet(skb, scratch);
 	ret = encap_and_redirect(skb, &scratch->pkt, src_id, &egress, mode);
 	// Only the kernel can encapsulate a packet of a pod's own tunnel, and it applies the NAT itself.
@@ -218,17 +218,17 @@ __noinline int nat_to_node(struct __sk_buff *skb, __u32 src_id, __u32 hop_id, __
 // Applies NAT, and delivers the packet to a local pod.
 __noinline int nat_to_pod(struct __sk_buff *skb, __u32 src_id, __u32 dst_id)
 {
-	struct port_ref dst = lookup_port(dst_id);
+	struct interface_ref dst = lookup_interface(dst_id);
 	struct scratch *scratch = get_scratch();
 	int ret;
 
-	if (!scratch || !dst.port)
+	if (!scratch || !dst.entry)
 		return TC_ACT_UNSPEC;
 	ret = nat_rewrite(skb);
 	if (ret != TC_ACT_OK)
 		return ret;
 	nat_update_info(scratch);
-	if (src_id == UNDERLAY_PORT || scratch->nat.is_reply)
+	if (src_id == UNDERLAY_INTERFACE || scratch->nat.is_reply)
 		trace_as_host_packet(skb, scratch);
 	return deliver(skb, &scratch->pkt, src_id, &dst);
 }

@@ -120,19 +120,19 @@ static __always_inline bool find_nat(struct scratch *scratch, __u32 ifindex)
 
 // Returns whether the fast path may NAT a pod's packets. A pod with its own XDP program is
 // excluded, because packets to it would pass through the programs on its veth once more.
-static __always_inline bool port_allows_nat_offload(const struct port *port)
+static __always_inline bool interface_allows_nat_offload(const struct pod_interface *interface)
 {
-	return port && !port->by_veth && port->network == DEFAULT_NETWORK;
+	return interface && !interface->by_veth && interface->network == DEFAULT_NETWORK;
 }
 
 // Returns whether the NAT may be used for a packet from or to `port`. A policy's verdict lapses
 // when the ruleset changes, until the kernel has forwarded another packet.
-static __always_inline bool verdict_holds(struct scratch *scratch, const struct port *port)
+static __always_inline bool verdict_holds(struct scratch *scratch, const struct pod_interface *interface)
 {
 	struct flow_entry *entry;
 	__u32 epoch;
 
-	if (!port || !port->policy_enforced)
+	if (!interface || !interface->policy_enforced)
 		return true;
 	epoch = current_ruleset_epoch();
 	if (scratch->nat.generation == epoch)
@@ -158,33 +158,33 @@ enum nat_action {
 __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode)
 {
 	struct scratch *scratch = get_scratch();
-	__u32 underlay_id = UNDERLAY_PORT, *id;
+	__u32 underlay_id = UNDERLAY_INTERFACE, *id;
 	struct route route;
-	struct port *port;
+	struct pod_interface *interface;
 
 	if (!scratch || mode == MODE_OFF || !is_tcp_or_udp(&scratch->pkt))
 		return NAT_PASS;
 	// The flags of a truncated TCP header are unknown.
 	if (scratch->pkt.protocol == IPPROTO_TCP && scratch->pkt.l4_hlen < TCP_HLEN)
 		return NAT_PASS;
-	if (!find_nat(scratch, skb->ifindex) || !verdict_holds(scratch, lookup_port(src_id).port))
+	if (!find_nat(scratch, skb->ifindex) || !verdict_holds(scratch, lookup_interface(src_id).entry))
 		return NAT_PASS;
 	scratch->target = scratch->nat.out_ifindex;
 	id = bpf_map_lookup_elem(&links, &scratch->target);
 	if (id) {
 		scratch->target = *id;
-		port = bpf_map_lookup_elem(&ports, id);
-		if (!port_allows_nat_offload(port) || !verdict_holds(scratch, port) ||
-		    !can_deliver(skb, port, scratch->wire_len, mode))
+		interface = bpf_map_lookup_elem(&ports, id);
+		if (!interface_allows_nat_offload(interface) || !verdict_holds(scratch, interface) ||
+		    !can_deliver(skb, interface, scratch->wire_len, mode))
 			return NAT_PASS;
 		return NAT_TO_POD;
 	}
-	port = bpf_map_lookup_elem(&ports, &underlay_id);
-	if (!port)
+	interface = bpf_map_lookup_elem(&ports, &underlay_id);
+	if (!interface)
 		return NAT_PASS;
-	if (port->ifindex == scratch->target)
+	if (interface->ifindex == scratch->target)
 		return offloads_external_nat() ? NAT_TO_EXTERNAL : NAT_PASS;
-	if (src_id == UNDERLAY_PORT) {
+	if (src_id == UNDERLAY_INTERFACE) {
 		// This is an external client's packet, which the kernel sends to its VXLAN device.
 		id = lookup_remote(DEFAULT_NETWORK, (void *)scratch->nat_tuple.daddr);
 		if (!id)
@@ -192,10 +192,10 @@ __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode
 		scratch->target = *id;
 		return NAT_TO_NODE;
 	}
-	port = bpf_map_lookup_elem(&ports, &src_id);
-	if (!port)
+	interface = bpf_map_lookup_elem(&ports, &src_id);
+	if (!interface)
 		return NAT_PASS;
-	route = lookup_route(DEFAULT_NETWORK, port->vni, (void *)scratch->nat_tuple.daddr);
+	route = lookup_route(DEFAULT_NETWORK, interface->vni, (void *)scratch->nat_tuple.daddr);
 	scratch->target = route.id;
 	return route.type == ROUTE_REMOTE && route.in_cluster ? NAT_TO_NODE : NAT_PASS;
 }
@@ -238,7 +238,7 @@ static __always_inline void nat_revalidate(struct scratch *scratch, __u32 out_if
 {
 	struct flow_entry *opposite = lookup_nat(scratch, build_tuple(scratch, true));
 	struct flow_entry *entry;
-	const struct port *underlay = lookup_port(UNDERLAY_PORT).port;
+	const struct pod_interface *underlay = lookup_interface(UNDERLAY_INTERFACE).entry;
 	__u64 *used_ns;
 
 	if (!opposite || !underlay)
@@ -302,17 +302,17 @@ static __always_inline bool is_vxlan_device(__u32 ifindex)
 // come from the underlay and go to a local or remote pod.
 static __always_inline bool can_offload(__u32 in_ifindex, __u32 out_ifindex)
 {
-	struct port_ref src = lookup_port_by_ifindex(in_ifindex);
-	struct port_ref dst = lookup_port_by_ifindex(out_ifindex);
-	__u32 underlay_id = UNDERLAY_PORT;
-	struct port *underlay = bpf_map_lookup_elem(&ports, &underlay_id);
+	struct interface_ref src = lookup_interface_by_ifindex(in_ifindex);
+	struct interface_ref dst = lookup_interface_by_ifindex(out_ifindex);
+	__u32 underlay_id = UNDERLAY_INTERFACE;
+	struct pod_interface *underlay = bpf_map_lookup_elem(&ports, &underlay_id);
 
-	if (dst.port && !port_allows_nat_offload(dst.port))
+	if (dst.entry && !interface_allows_nat_offload(dst.entry))
 		return false;
-	if (src.port)
-		return port_allows_nat_offload(src.port);
+	if (src.entry)
+		return interface_allows_nat_offload(src.entry);
 	return underlay && underlay->ifindex == in_ifindex &&
-	       (dst.port || is_vxlan_device(out_ifindex));
+	       (dst.entry || is_vxlan_device(out_ifindex));
 }
 
 // Handles `scratch->pkt` as it leaves the kernel after NAT. Revalidates the packet's entry, and

@@ -438,7 +438,7 @@ static __always_inline int nodeport_from_client(struct __sk_buff *skb, struct sc
 		return TC_ACT_UNSPEC;
 	hop_id = lookup_remote(DEFAULT_NETWORK, (void *)scratch->nat_tuple.daddr);
 	if (hop_id && mode != MODE_OFF)
-		ret = nat_to_node(skb, UNDERLAY_PORT, *hop_id, mode);
+		ret = nat_to_node(skb, UNDERLAY_INTERFACE, *hop_id, mode);
 	if (ret == TC_ACT_UNSPEC && match != NODEPORT_NEW)
 		return nodeport_handle_exception(skb, false);
 	if (ret == TC_ACT_UNSPEC || match == NODEPORT_LAST)
@@ -450,7 +450,7 @@ static __always_inline int nodeport_from_client(struct __sk_buff *skb, struct sc
 static __always_inline int nodeport_from_backend(struct __sk_buff *skb, struct scratch *scratch,
 						 enum fast_path_mode mode)
 {
-	struct port *underlay = lookup_port(UNDERLAY_PORT).port;
+	struct pod_interface *underlay = lookup_interface(UNDERLAY_INTERFACE).entry;
 	int ret = TC_ACT_UNSPEC;
 
 	if (scratch->tcp.is_last)
@@ -459,7 +459,7 @@ static __always_inline int nodeport_from_backend(struct __sk_buff *skb, struct s
 	reverse_tuple(&scratch->nat_tuple, &scratch->tuple);
 	build_tuple(scratch, false);
 	if (underlay && mode != MODE_OFF && route_to_external(skb, underlay->ifindex))
-		ret = nat_to_external(skb, UNDERLAY_PORT);
+		ret = nat_to_external(skb, UNDERLAY_INTERFACE);
 	if (ret == TC_ACT_UNSPEC) {
 		nodeport_handle_exception(skb, true);
 		return TC_ACT_SHOT;

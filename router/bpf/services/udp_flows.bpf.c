@@ -60,7 +60,7 @@ static __always_inline bool rules_allow(struct scratch *scratch, __u32 state)
 
 // Returns the interface to which the kernel would forward `client`'s packets for a backend, or 0
 // if the flow may need SNAT. Sets `is_enforced` if a policy selects a local backend.
-static __always_inline __u32 route_to_backend(const struct port *client,
+static __always_inline __u32 route_to_backend(const struct pod_interface *client,
 					      const struct ip_addr *backend, bool *is_enforced)
 {
 	struct local_address_key key = { .network = DEFAULT_NETWORK, .address = *backend };
@@ -69,12 +69,12 @@ static __always_inline __u32 route_to_backend(const struct port *client,
 	__u32 over_ipv6;
 
 	if (id) {
-		const struct port *port = bpf_map_lookup_elem(&ports, id);
+		const struct pod_interface *interface = bpf_map_lookup_elem(&ports, id);
 
-		if (!port || !port->forward_to || port->by_veth || port->ifindex == client->ifindex)
+		if (!interface || !interface->forward_to || interface->by_veth || interface->ifindex == client->ifindex)
 			return 0;
-		*is_enforced |= port->policy_enforced;
-		return port->ifindex;
+		*is_enforced |= interface->policy_enforced;
+		return interface->ifindex;
 	}
 	in_cluster = lookup_cluster(client->vni, backend);
 	id = in_cluster && *in_cluster ? lookup_remote(DEFAULT_NETWORK, backend) : 0;
@@ -110,7 +110,7 @@ static __always_inline bool is_reused_port(struct flow_entry *entry, const struc
 }
 
 static __always_inline bool open_to_service(struct __sk_buff *skb, struct scratch *scratch,
-					    const struct port *client)
+					    const struct pod_interface *client)
 {
 	struct flow_tuple request = *build_tuple(scratch, false), pair = request;
 	__u32 epoch = current_ruleset_epoch(), state = current_policy_state(), out_ifindex;
@@ -166,7 +166,7 @@ static __always_inline bool open_flow(struct __sk_buff *skb, struct scratch *scr
 	// An IPv6 packet with IPv4-mapped addresses must not open an IPv4 flow.
 	if (pkt->is_ipv6 && (is_v4mapped(&pkt->saddr) || is_v4mapped(&pkt->daddr)))
 		return false;
-	return open_to_service(skb, scratch, lookup_port(scratch->udp.client_id).port);
+	return open_to_service(skb, scratch, lookup_interface(scratch->udp.client_id).entry);
 }
 
 SEC("tc")

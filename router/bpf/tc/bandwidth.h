@@ -79,38 +79,38 @@ __noinline int limit_from_pod(struct __sk_buff *skb)
 	struct ethhdr *eth = (void *)(long)skb->data;
 	__u32 ifindex = skb->ifindex;
 	const struct shaper *shaper = bpf_map_lookup_elem(&shapers, &ifindex);
-	const struct port *port;
+	const struct pod_interface *interface;
 
 	if (!shaper)
 		return police(ifindex, true, skb->len) == EXCEEDS ? TC_ACT_SHOT : TC_ACT_UNSPEC;
-	port = lookup_port_by_ifindex(ifindex).port;
-	if (!port || (void *)(eth + 1) > (void *)(long)skb->data_end)
+	interface = lookup_interface_by_ifindex(ifindex).entry;
+	if (!interface || (void *)(eth + 1) > (void *)(long)skb->data_end)
 		return TC_ACT_SHOT;
-	if (mac_equal(eth->h_source, port->mac)) {
+	if (mac_equal(eth->h_source, interface->mac)) {
 		copy_mac(eth->h_source, shaper->mac);
 		return bpf_redirect(shaper->ifindex, 0);
 	}
 	// Anti-spoofing drops the IP packets that have any other source MAC.
 	if (!mac_equal(eth->h_source, shaper->mac))
 		return TC_ACT_UNSPEC;
-	copy_mac(eth->h_source, port->mac);
+	copy_mac(eth->h_source, interface->mac);
 	// The shaper has classified the frame as PACKET_OTHERHOST.
-	if (mac_equal(eth->h_dest, port->gateway_mac))
+	if (mac_equal(eth->h_dest, interface->gateway_mac))
 		bpf_skb_change_type(skb, PACKET_HOST);
 	return TC_ACT_UNSPEC;
 }
 
 // Delivers a worker's frame to a pod that has an ingress limit. Returns a tc action.
-static __always_inline int limit_to_pod(struct __sk_buff *skb, const struct port *port)
+static __always_inline int limit_to_pod(struct __sk_buff *skb, const struct pod_interface *interface)
 {
-	enum policing policing = police(port->ifindex, false, skb->len);
+	enum policing policing = police(interface->ifindex, false, skb->len);
 
 	if (policing == CONFORMS)
-		return redirect_to_pod(skb, port);
+		return redirect_to_pod(skb, interface);
 	// The original is charged to the worker's socket. In the qdisc, it would use up the send
 	// buffer that all pods share.
 	if (policing == NO_POLICER)
-		bpf_clone_redirect(skb, port->ifindex, 0);
+		bpf_clone_redirect(skb, interface->ifindex, 0);
 	return TC_ACT_SHOT;
 }
 

@@ -25,13 +25,13 @@ static __always_inline int reinject(struct ethhdr *eth, __u32 ifindex)
 
 // Ingress of an upcall veth's host end. Redirects a worker's output to its egress interface.
 SEC("classifier")
-int viaduct_tc_trunk(struct __sk_buff *skb)
+int viaduct_tc_upcall(struct __sk_buff *skb)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
 	struct upcall_mac mac;
-	struct port *port;
-	__u32 port_id;
+	struct pod_interface *interface;
+	__u32 interface_id;
 
 	if ((void *)(eth + 1) > end)
 		return TC_ACT_SHOT;
@@ -39,14 +39,14 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 	// The kernel sends its own neighbour discovery when the worker's end comes up.
 	if (!is_upcall_mac(&mac))
 		return TC_ACT_SHOT;
-	port_id = bpf_ntohs(mac.port_id);
-	port = bpf_map_lookup_elem(&ports, &port_id);
-	if (!port || !port->ifindex)
-		return to_tc_action(drop(OUTCOME_PORT_GONE));
+	interface_id = bpf_ntohs(mac.interface_id);
+	interface = bpf_map_lookup_elem(&ports, &interface_id);
+	if (!interface || !interface->ifindex)
+		return to_tc_action(drop(OUTCOME_INTERFACE_GONE));
 	if (mac.flags == UPCALL_REINJECTED)
-		return reinject(eth, port->ifindex);
-	copy_mac(eth->h_source, port->gateway_mac);
-	if (port_id == UNDERLAY_PORT) {
+		return reinject(eth, interface->ifindex);
+	copy_mac(eth->h_source, interface->gateway_mac);
+	if (interface_id == UNDERLAY_INTERFACE) {
 		if (capture_tx_enabled()) {
 			begin_packet();
 			trace_reset(TRACE_UNDERLAY);
@@ -54,9 +54,9 @@ int viaduct_tc_trunk(struct __sk_buff *skb)
 			trace_set_accountable(true);
 			trace_finish(HANDLER_WORKER_TX);
 		}
-		return bpf_redirect(port->ifindex, 0);
+		return bpf_redirect(interface->ifindex, 0);
 	}
 	// The frame has the pod's MAC, so the upcall veth classified it as PACKET_OTHERHOST.
 	bpf_skb_change_type(skb, PACKET_HOST);
-	return port->has_ingress_limit ? limit_to_pod(skb, port) : redirect_to_pod(skb, port);
+	return interface->has_ingress_limit ? limit_to_pod(skb, interface) : redirect_to_pod(skb, interface);
 }

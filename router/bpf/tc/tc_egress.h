@@ -18,8 +18,8 @@
 static __always_inline void count_host_packet(struct __sk_buff *skb, struct scratch *scratch,
 					      bool has_ports)
 {
-	__u32 underlay_id = UNDERLAY_PORT;
-	const struct port *underlay;
+	__u32 underlay_id = UNDERLAY_INTERFACE;
+	const struct pod_interface *underlay;
 
 	trace_reset(TRACE_FROM_HOST);
 	if (has_ports && !capture_enabled())
@@ -97,17 +97,17 @@ __noinline int encapsulate_for_kernel(struct __sk_buff *skb, __u32 is_from_pod)
 // Returns whether the kernel has taken a packet for a pod from its own host or from the underlay.
 __noinline int enters_by_kernel(struct __sk_buff *skb)
 {
-	const struct port *port = lookup_port(UNDERLAY_PORT).port;
+	const struct pod_interface *interface = lookup_interface(UNDERLAY_INTERFACE).entry;
 
 	if (!skb->ingress_ifindex)
 		return true;
-	if (!port || port->ifindex != skb->ingress_ifindex)
+	if (!interface || interface->ifindex != skb->ingress_ifindex)
 		return false;
 	if (skb->priority != allowed_priority)
 		return true;
 	// The fast path's packets for a pod with its own XDP program pass here too.
-	port = lookup_port_by_ifindex(skb->ifindex).port;
-	return !port || !port->by_veth;
+	interface = lookup_interface_by_ifindex(skb->ifindex).entry;
+	return !interface || !interface->by_veth;
 }
 
 // Egress of a pod's host-side veth, and of the kernel's VXLAN device.

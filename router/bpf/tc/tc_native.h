@@ -81,7 +81,7 @@ static __always_inline int inject_at_vxlan_device(struct __sk_buff *skb,
 	struct ethhdr *eth = (void *)(long)skb->data;
 
 	if (mode == MODE_OFF || !ifindex || (void *)(eth + 1) > (void *)(long)skb->data_end)
-		return to_tc_action(drop(mode == MODE_OFF ? OUTCOME_CLOSED : OUTCOME_NO_SLOW_PATH));
+		return to_tc_action(drop(mode == MODE_OFF ? OUTCOME_CLOSED : OUTCOME_NO_KERNEL_FALLBACK));
 	copy_inner_macs(eth, peer);
 	count_outcome(OUTCOME_PASSED);
 	return bpf_redirect(*ifindex, BPF_F_INGRESS);
@@ -124,7 +124,7 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 	const struct tunnel_path *peer;
 	struct route src_route, dst_route;
 	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
-	struct port_ref dst;
+	struct interface_ref dst;
 	struct ethhdr *eth;
 	__u32 wire_len;
 	void *end;
@@ -158,22 +158,22 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 	}
 	discount_damaged_rst(eth + 1, end, &pkt);
 	wire_len = measure_segments(&pkt, skb->gso_size);
-	dst = lookup_port(dst_route.id);
+	dst = lookup_interface(dst_route.id);
 	if (mode == MODE_OFF || dst_route.type != ROUTE_LOCAL || pkt.ttl <= 1 ||
-	    !can_deliver(skb, dst.port, wire_len, mode) ||
+	    !can_deliver(skb, dst.entry, wire_len, mode) ||
 	    (mode == MODE_MANAGED && flow_pending_on_upcall(skb, skb->ifindex)))
 		return restore_tunnel(skb, src_route.id, pkt.length, mode);
 	scratch->pkt = pkt;
 	set_flow_origin(scratch, DEFAULT_NETWORK, peer_node_number(peer), config->vni,
 			HANDLER_FAST_PATH);
-	if (track_on_fast_path(scratch, TRACK_BETWEEN_PODS | dst.port->policy_enforced *
+	if (track_on_fast_path(scratch, TRACK_BETWEEN_PODS | dst.entry->policy_enforced *
 								     TRACK_ENFORCED) != FLOW_FORWARD)
 		return restore_tunnel(skb, src_route.id, pkt.length, mode);
 	// The frame has no outer headers, like one from the host.
 	trace_begin_skb(skb, TRACE_FROM_HOST);
 	if (capture_enabled())
 		trace_set_flow(&pkt, scratch->flow.sender, config->vni);
-	ret = deliver(skb, &pkt, UNDERLAY_PORT, &dst);
+	ret = deliver(skb, &pkt, UNDERLAY_INTERFACE, &dst);
 	trace_report(HANDLER_FAST_PATH);
 	return ret;
 }

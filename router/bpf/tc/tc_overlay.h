@@ -16,7 +16,7 @@ static __always_inline int fast_path_from_vxlan_device(struct __sk_buff *skb)
 	struct local_address_key key = { .network = DEFAULT_NETWORK };
 	struct scratch *scratch = get_scratch();
 	const struct flow_entry *entry;
-	struct port_ref dst;
+	struct interface_ref dst;
 	struct ethhdr *eth;
 	__u32 *dst_id;
 	void *end;
@@ -35,17 +35,17 @@ static __always_inline int fast_path_from_vxlan_device(struct __sk_buff *skb)
 	dst_id = bpf_map_lookup_elem(&locals, &key);
 	entry = dst_id ? lookup_packet_flow(scratch, &scratch->ref) : 0;
 	if (!dst_id || (entry && entry->owner >= OWNER_CONNTRACK)) {
-		int ret = nat_forward(skb, UNDERLAY_PORT, current_mode());
+		int ret = nat_forward(skb, UNDERLAY_INTERFACE, current_mode());
 
 		if (ret != TC_ACT_UNSPEC)
 			trace_report(HANDLER_FAST_PATH);
 		return ret;
 	}
-	dst = lookup_port(*dst_id);
-	if (!can_deliver(skb, dst.port, scratch->wire_len, current_mode()) ||
-	    (dst.port->policy_enforced && (!entry || entry->owner != OWNER_FLOW_TABLE)))
+	dst = lookup_interface(*dst_id);
+	if (!can_deliver(skb, dst.entry, scratch->wire_len, current_mode()) ||
+	    (dst.entry->policy_enforced && (!entry || entry->owner != OWNER_FLOW_TABLE)))
 		return TC_ACT_UNSPEC;
-	return deliver(skb, &scratch->pkt, UNDERLAY_PORT, &dst);
+	return deliver(skb, &scratch->pkt, UNDERLAY_INTERFACE, &dst);
 }
 
 // Forwards a backend's reply on a connection of nodeport.h. The sender has been validated, by the
@@ -76,7 +76,7 @@ int viaduct_tc_overlay(struct __sk_buff *skb)
 		ret = fast_path_from_vxlan_device(skb);
 	if (ret != TC_ACT_UNSPEC)
 		return ret;
-	counter_add(UNDERLAY_PORT, COUNTER_PASSED, segment_count(skb), skb->len - ETH_HLEN);
+	counter_add(UNDERLAY_INTERFACE, COUNTER_PASSED, segment_count(skb), skb->len - ETH_HLEN);
 	mark_for_kernel(skb);
 	return TC_ACT_UNSPEC;
 }

@@ -15,11 +15,11 @@
 
 // Forwards a pod's packet that would otherwise go to the kernel, if its NAT is offloaded.
 static __always_inline int nat_from_pod(struct __sk_buff *skb, struct scratch *scratch,
-					const struct port_ref *src, enum fast_path_mode mode)
+					const struct interface_ref *src, enum fast_path_mode mode)
 {
 	int ret = TC_ACT_UNSPEC;
 
-	if (!port_allows_nat_offload(src->port))
+	if (!interface_allows_nat_offload(src->entry))
 		return TC_ACT_UNSPEC;
 	if (scratch->flow.has_nat)
 		ret = nat_forward(skb, src->id, mode);
@@ -48,7 +48,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 					      enum fast_path_mode mode)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-	struct port_ref src, dst;
+	struct interface_ref src, dst;
 	struct ethhdr *eth = data;
 	struct route src_route, dst_route;
 	struct scratch *scratch = get_scratch();
@@ -58,48 +58,48 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 
 	if (!scratch)
 		return TC_ACT_UNSPEC;
-	src = lookup_ingress_port(scratch, ifindex);
+	src = lookup_ingress_interface(scratch, ifindex);
 	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
-	if (!src.port || !src.port->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
+	if (!src.entry || !src.entry->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
 		return TC_ACT_UNSPEC;
 	pkt = &scratch->pkt;
 	*pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
-	if (!mac_equal(eth->h_source, src.port->mac) ||
-	    !mac_equal(eth->h_dest, src.port->gateway_mac) || !parse_packet(eth, end, pkt) ||
+	if (!mac_equal(eth->h_source, src.entry->mac) ||
+	    !mac_equal(eth->h_dest, src.entry->gateway_mac) || !parse_packet(eth, end, pkt) ||
 	    skb->len != sizeof(*eth) + pkt->length || pkt->ttl <= 1)
 		return TC_ACT_UNSPEC;
 	discount_damaged_rst(eth + 1, end, pkt);
-	src_route = lookup_route(src.port->network, src.port->vni, &pkt->saddr);
+	src_route = lookup_route(src.entry->network, src.entry->vni, &pkt->saddr);
 	if (src_route.type != ROUTE_LOCAL || src_route.id != src.id)
 		return TC_ACT_UNSPEC;
 	scratch->wire_len = measure_segments(pkt, skb->gso_size);
-	dst_route = lookup_route(src.port->network, src.port->vni, &pkt->daddr);
+	dst_route = lookup_route(src.entry->network, src.entry->vni, &pkt->daddr);
 	if (dst_route.type != ROUTE_LOCAL && !(dst_route.type == ROUTE_REMOTE && dst_route.in_cluster)) {
 		// Steering tracks the packets to pods that have no route here.
 		if (dst_route.type != ROUTE_NONE || !is_tcp_or_udp(pkt) ||
 		    dst_route.in_cluster == FOR_WORKERS)
 			return TC_ACT_UNSPEC;
-		set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_KERNEL);
+		set_flow_origin(scratch, src.entry->network, ifindex, 0, HANDLER_KERNEL);
 		flow_track(TRACK_FOR_NAT | (dst_route.in_cluster ? TRACK_BETWEEN_PODS : 0));
 		return nat_from_pod(skb, scratch, &src, mode);
 	}
-	dst = lookup_port(dst_route.type == ROUTE_LOCAL ? dst_route.id : UNDERLAY_PORT);
-	if (!dst.port)
+	dst = lookup_interface(dst_route.type == ROUTE_LOCAL ? dst_route.id : UNDERLAY_INTERFACE);
+	if (!dst.entry)
 		return TC_ACT_UNSPEC;
-	if (dst.id != UNDERLAY_PORT && !can_deliver(skb, dst.port, scratch->wire_len, mode)) {
-		if (scratch->wire_len > dst.port->mtu)
+	if (dst.id != UNDERLAY_INTERFACE && !can_deliver(skb, dst.entry, scratch->wire_len, mode)) {
+		if (scratch->wire_len > dst.entry->mtu)
 			note_too_big(scratch, eth, end);
 		return TC_ACT_UNSPEC;
 	}
-	flags = (src.port->policy_enforced | dst.port->policy_enforced) * TRACK_ENFORCED;
-	set_flow_origin(scratch, src.port->network, ifindex, 0, HANDLER_FAST_PATH);
+	flags = (src.entry->policy_enforced | dst.entry->policy_enforced) * TRACK_ENFORCED;
+	set_flow_origin(scratch, src.entry->network, ifindex, 0, HANDLER_FAST_PATH);
 	if (track_on_fast_path(scratch, flags | TRACK_BETWEEN_PODS | TRACK_FOR_NAT) != FLOW_FORWARD) {
-		if (scratch->flow.action == FLOW_FOLLOWS && dst.id == UNDERLAY_PORT)
+		if (scratch->flow.action == FLOW_FOLLOWS && dst.id == UNDERLAY_INTERFACE)
 			check_path(skb, dst_route.id);
 		return scratch->flow.action == FLOW_NAT_REPLY ? nat_from_pod(skb, scratch, &src, mode) :
 								TC_ACT_UNSPEC;
 	}
-	if (dst.id != UNDERLAY_PORT)
+	if (dst.id != UNDERLAY_INTERFACE)
 		return deliver(skb, pkt, src.id, &dst);
 	ret = forward_to_node(skb, pkt, &src, dst_route.id, scratch->wire_len, mode);
 	if (ret == TC_ACT_UNSPEC)

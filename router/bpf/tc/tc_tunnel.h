@@ -126,7 +126,7 @@ static __always_inline int push_for_kernel(struct __sk_buff *skb, const struct p
 		      push_tunnel_headers(skb, pkt, path, outer_tos(pkt, path), sport, false) :
 		      push_tunnel_headers(skb, pkt, path, outer_tos(pkt, path), sport, true);
 	if (ret == TC_ACT_OK)
-		count_packet(UNDERLAY_PORT, COUNTER_TX, pkt);
+		count_packet(UNDERLAY_INTERFACE, COUNTER_TX, pkt);
 	return ret;
 }
 

@@ -55,14 +55,14 @@ static __always_inline int decapsulate(struct __sk_buff *skb, struct decap_info 
 	if (pkt->is_ipv6 != decap->outer.is_ipv6)
 		flags |= pkt->is_ipv6 ? DECAP_L3_IPV6 : DECAP_L3_IPV4;
 	if (bpf_skb_adjust_room(skb, -(__s32)decap->outer_len, BPF_ADJ_ROOM_MAC, flags))
-		return defer_to_vxlan_device(skb, &decap->outer, decap->dst.port->network);
+		return defer_to_vxlan_device(skb, &decap->outer, decap->dst.entry->network);
 	data = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
 	if (!ip_header_in_bounds(data + sizeof(struct ethhdr), end))
 		return TC_ACT_SHOT;
 	((struct ethhdr *)data)->h_proto = ethertype_of(pkt);
 	update_skb_csum(skb, set_ecn(pkt, data + sizeof(struct ethhdr), decap->ecn));
-	return deliver(skb, pkt, UNDERLAY_PORT, &decap->dst);
+	return deliver(skb, pkt, UNDERLAY_INTERFACE, &decap->dst);
 }
 
 static __always_inline bool decapsulate_reply(struct __sk_buff *skb, const struct scratch *scratch)
@@ -107,11 +107,11 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 		return TC_ACT_UNSPEC;
 	if (!parse_tunnel_packet(data, end, skb->len, skb->gso_size, &decap, scratch))
 		return decap.maybe_nat_reply ? classify_nat_reply(skb, &decap, scratch) : TC_ACT_UNSPEC;
-	if (!can_deliver(skb, decap.dst.port, scratch->wire_len, mode))
+	if (!can_deliver(skb, decap.dst.entry, scratch->wire_len, mode))
 		return TC_ACT_UNSPEC;
 	// Verifying an outer UDP checksum is left to the kernel.
 	if (decap.outer.has_udp_csum || needs_vxlan_device(skb, scratch))
-		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.port->network);
+		return defer_to_vxlan_device(skb, &decap.outer, decap.dst.entry->network);
 	return decapsulate(skb, &decap, &scratch->pkt);
 }
 
@@ -124,12 +124,12 @@ static __always_inline int forward_nat_reply(struct __sk_buff *skb, enum fast_pa
 	if (!scratch)
 		return TC_ACT_UNSPEC;
 	if (scratch->flow.has_nat == NAT_LOADED && scratch->nat.outer_len)
-		action = select_nat_action(skb, UNDERLAY_PORT, mode);
+		action = select_nat_action(skb, UNDERLAY_INTERFACE, mode);
 	if (action == NAT_TO_POD && decapsulate_reply(skb, scratch)) {
-		ret = nat_to_pod(skb, UNDERLAY_PORT, scratch->target);
+		ret = nat_to_pod(skb, UNDERLAY_INTERFACE, scratch->target);
 	} else if (action == NAT_TO_EXTERNAL && route_to_external(skb, scratch->target) &&
 		   decapsulate_reply(skb, scratch)) {
-		ret = nat_to_external(skb, UNDERLAY_PORT);
+		ret = nat_to_external(skb, UNDERLAY_INTERFACE);
 	} else {
 		uncount_nat(scratch);
 		skb->mark = validated_mark;
@@ -192,7 +192,7 @@ static __always_inline int nat_from_external(struct __sk_buff *skb, enum fast_pa
 	if (!parse_plain_packet(skb))
 		return has_nodeport ? nodeport_handle_exception(skb, false) : TC_ACT_UNSPEC;
 	if (offloads && may_have_nat(scratch))
-		ret = nat_forward(skb, UNDERLAY_PORT, mode);
+		ret = nat_forward(skb, UNDERLAY_INTERFACE, mode);
 	if (has_nodeport && ret == TC_ACT_UNSPEC)
 		ret = nodeport_from_client(skb, scratch, mode);
 	if (ret == TC_ACT_REDIRECT)

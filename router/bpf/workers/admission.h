@@ -45,7 +45,7 @@ static __always_inline enum admission admit_nat(const struct flow_entry *entry,
 						struct scratch *scratch)
 {
 	const struct packet_info *pkt = &scratch->pkt;
-	bool from_pod = scratch->xsk.src_id != UNDERLAY_PORT;
+	bool from_pod = scratch->xsk.src_id != UNDERLAY_INTERFACE;
 
 	if (entry->has_nat != scratch->flow.ref.end + 1 ||
 	    (from_pod && entry->in_ifindex != scratch->flow.sender))
@@ -77,31 +77,31 @@ static __always_inline enum admission admit_destination(struct scratch *scratch,
 							enum admission admission, bool from_memif,
 							bool is_following)
 {
-	const struct port *port;
+	const struct pod_interface *interface;
 	struct route route;
 
 	route = lookup_route(scratch->flow.ref.key.zone, scratch->xsk.vni,
 			     (void *)scratch->nat_tuple.daddr);
 	if (route.type == ROUTE_LOCAL) {
-		port = lookup_port(route.id).port;
-		if (!port || (is_following && port->forward_to) ||
-		    !(port->uses_workers ||
-		      (port->forward_to && (from_memif || scratch->xsk.src_id != UNDERLAY_PORT))))
+		interface = lookup_interface(route.id).entry;
+		if (!interface || (is_following && interface->forward_to) ||
+		    !(interface->uses_workers ||
+		      (interface->forward_to && (from_memif || scratch->xsk.src_id != UNDERLAY_INTERFACE))))
 			return ADMIT_NONE;
-		scratch->flow.flags |= port->policy_enforced * TRACK_ENFORCED;
-		if (scratch->pkt.length > port->mtu)
+		scratch->flow.flags |= interface->policy_enforced * TRACK_ENFORCED;
+		if (scratch->pkt.length > interface->mtu)
 			return ADMIT_REINJECT;
 		if (admission == ADMIT_PLAIN)
-			return port->policy_enforced ? ADMIT_ALLOWED : ADMIT_PLAIN;
-		return port->ifindex == scratch->nat.out_ifindex ? admission : ADMIT_NONE;
+			return interface->policy_enforced ? ADMIT_ALLOWED : ADMIT_PLAIN;
+		return interface->ifindex == scratch->nat.out_ifindex ? admission : ADMIT_NONE;
 	}
-	if (route.type != ROUTE_REMOTE || !route.in_cluster || scratch->xsk.src_id == UNDERLAY_PORT ||
+	if (route.type != ROUTE_REMOTE || !route.in_cluster || scratch->xsk.src_id == UNDERLAY_INTERFACE ||
 	    admission == ADMIT_REVERSE_NAT || is_following)
 		return ADMIT_NONE;
 	if (admission == ADMIT_PLAIN && !scratch->flow.flags && !from_memif)
 		return ADMIT_PLAIN;
-	port = lookup_port(UNDERLAY_PORT).port;
-	if (!port || (admission == ADMIT_DNAT && port->ifindex == scratch->nat.out_ifindex))
+	interface = lookup_interface(UNDERLAY_INTERFACE).entry;
+	if (!interface || (admission == ADMIT_DNAT && interface->ifindex == scratch->nat.out_ifindex))
 		return ADMIT_NONE;
 	return fits_path(&scratch->pkt, route.id) ? admission : ADMIT_REINJECT;
 }

@@ -16,7 +16,7 @@ struct lease_request {
 	__u32 packets;
 	__u32 ifindex;
 	__u32 vni; // 0 unless the client stands in for the underlay
-	__u32 port_id;
+	__u32 interface_id;
 	__u16 ports[2];
 	__u32 protocol; // 0 requests `hash_inputs`
 	__u32 len; // of the packet that needs a lease; 0 if there is none
@@ -55,17 +55,17 @@ __noinline int load_request(struct __sk_buff *skb)
 	struct flow_tuple tuple = {};
 	struct flow_entry *entry;
 	struct flow_ref ref = {};
-	const struct port *port;
+	const struct pod_interface *interface;
 	struct scratch *scratch;
 	__u8 flags;
 	__u32 vni;
 
 	if ((void *)(request + 1) > (void *)(long)skb->data_end)
 		return false;
-	port = lookup_port(request->port_id).port;
-	if (!port || (port->ifindex && port->ifindex != request->ifindex))
+	interface = lookup_interface(request->interface_id).entry;
+	if (!interface || (interface->ifindex && interface->ifindex != request->ifindex))
 		return false;
-	vni = request->vni ?: port->vni;
+	vni = request->vni ?: interface->vni;
 	network = bpf_map_lookup_elem(&vnis, &vni);
 	if (!network)
 		return false;
@@ -87,7 +87,7 @@ __noinline int load_request(struct __sk_buff *skb)
 	scratch = get_scratch();
 	// The table has to see each packet of a closing connection.
 	if (!scratch || !request->len || MAX(entry->ends[0].state, entry->ends[1].state) > END_OPEN ||
-	    !(port->forward_from || port->uses_workers || request->vni))
+	    !(interface->forward_from || interface->uses_workers || request->vni))
 		return false;
 	scratch->pkt = (struct packet_info){
 		.ports = { tuple.ports[0], tuple.ports[1] },
@@ -102,8 +102,8 @@ __noinline int load_request(struct __sk_buff *skb)
 	measure_segments(&scratch->pkt, 0);
 	scratch->now_ns = bpf_ktime_get_ns();
 	set_flow_origin(scratch, tuple.zone, request->ifindex, request->vni, HANDLER_NONE);
-	scratch->flow.flags = port->policy_enforced * TRACK_ENFORCED;
-	scratch->xsk.src_id = request->port_id;
+	scratch->flow.flags = interface->policy_enforced * TRACK_ENFORCED;
+	scratch->xsk.src_id = request->interface_id;
 	scratch->xsk.vni = vni;
 	return true;
 }

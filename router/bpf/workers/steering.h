@@ -252,7 +252,7 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	if (verdict != VERDICT_PASS)
 		return verdict;
 	if (!*has_kernel_fallback)
-		return drop(OUTCOME_NO_SLOW_PATH);
+		return drop(OUTCOME_NO_KERNEL_FALLBACK);
 	owner = bpf_map_lookup_elem(&origins, &inner_src);
 	if (!owner || !addr_equal(owner, &scratch->origin.vtep))
 		return drop(OUTCOME_UNKNOWN_VTEP);
@@ -294,7 +294,7 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		__builtin_memcpy(&dst.address, &ip6->daddr, 16);
 		ndisc_type = parse_ndisc_type(ip6, end, !dev->no_kernel_fallback);
 	} else if (dev->no_kernel_fallback && ethertype != bpf_htons(ETH_P_ARP)) {
-		return drop(OUTCOME_NO_SLOW_PATH);
+		return drop(OUTCOME_NO_KERNEL_FALLBACK);
 	} else {
 		return pass();
 	}

@@ -30,7 +30,7 @@ volatile const __u32 upcall_max_frame_len = 0;
 struct upcall_mac {
 	__u8 prefix[3];
 	__u8 flags;
-	__be16 port_id;
+	__be16 interface_id;
 };
 
 #define UPCALL_MAC_PREFIX { 0x02, 0x76, 0x64 }
@@ -55,7 +55,7 @@ static __always_inline bool accept_reinjected(struct ethhdr *eth, const struct d
 
 	if (mac->flags != UPCALL_REINJECTED || !is_upcall_mac(mac))
 		return false;
-	if (dev->port_id != UNDERLAY_PORT)
+	if (dev->interface_id != UNDERLAY_INTERFACE)
 		copy_mac(eth->h_source, dev->mac);
 	return true;
 }
@@ -88,8 +88,8 @@ struct upcall_usage {
 
 // Indexed by worker.
 DEFINE_ARRAY(upcall_usage, MAX_WORKERS, struct upcall_usage);
-// Indexed by worker * MAX_PORTS + port ID. The loader sizes it for the actual number of workers.
-DEFINE_ARRAY(upcall_shares, MAX_WORKERS * MAX_PORTS, struct slot_usage);
+// Indexed by worker * MAX_INTERFACES + port ID. The loader sizes it for the actual number of workers.
+DEFINE_ARRAY(upcall_shares, MAX_WORKERS * MAX_INTERFACES, struct slot_usage);
 
 // Resets the usage if a new round has begun. CPUs that race here may lose some of their counts.
 static __always_inline void advance_round(struct upcall_usage *usage, __u32 round)
@@ -108,9 +108,9 @@ static __always_inline void advance_round(struct upcall_usage *usage, __u32 roun
 // overdraw the quota, or it would never find enough slots on a busy veth. The underlay gets two
 // shares, because it receives for many pods.
 static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32 worker,
-					  __u32 round, __u32 port_id, __u32 slots)
+					  __u32 round, __u32 interface_id, __u32 slots)
 {
-	__u32 key = worker * MAX_PORTS + port_id, shares = port_id ? 1 : 2, all_shares;
+	__u32 key = worker * MAX_INTERFACES + interface_id, shares = interface_id ? 1 : 2, all_shares;
 	struct upcall_usage *usage = bpf_map_lookup_elem(&upcall_usage, &worker);
 	struct slot_usage *own = bpf_map_lookup_elem(&upcall_shares, &key);
 
@@ -194,7 +194,7 @@ static __always_inline void set_upcall_mac(struct ethhdr *eth, const struct devi
 	struct upcall_mac mac = {
 		.prefix = UPCALL_MAC_PREFIX,
 		.flags = flags | mac_equal(eth->h_source, dev->mac) * UPCALL_OWN_MAC,
-		.port_id = bpf_htons(dev->port_id),
+		.interface_id = bpf_htons(dev->interface_id),
 	};
 
 	__builtin_memcpy(eth->h_source, &mac, ETH_ALEN);
@@ -223,8 +223,8 @@ static __always_inline enum verdict upcall_via_veth(const struct packet_view *vi
 	beat = lookup_heartbeat(worker);
 	if (!veth || !beat)
 		return VERDICT_PASS;
-	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id, packets * slots_for(len))) {
-		counter_add(dev->port_id, COUNTER_UPCALL_FULL, packets, skb->len);
+	if (!reserve_slots(veth, worker, beat->upcall_round, dev->interface_id, packets * slots_for(len))) {
+		counter_add(dev->interface_id, COUNTER_UPCALL_FULL, packets, skb->len);
 		trace_set_outcome(OUTCOME_UPCALL_FULL);
 		return VERDICT_DROP;
 	}

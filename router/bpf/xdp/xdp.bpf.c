@@ -93,12 +93,12 @@ __noinline int select_upcall_veth(struct xdp_md *ctx, __u32 worker)
 	struct ethhdr *eth = (void *)(long)ctx->data;
 
 	if (!dev || !veth || !beat || (void *)(eth + 1) > (void *)(long)ctx->data_end) {
-		count_outcome(OUTCOME_PORT_GONE);
+		count_outcome(OUTCOME_INTERFACE_GONE);
 		return false;
 	}
-	if (!reserve_slots(veth, worker, beat->upcall_round, dev->port_id,
+	if (!reserve_slots(veth, worker, beat->upcall_round, dev->interface_id,
 			   slots_for(len + sizeof(struct admission_header)))) {
-		counter_add(dev->port_id, COUNTER_UPCALL_FULL, 1, len);
+		counter_add(dev->interface_id, COUNTER_UPCALL_FULL, 1, len);
 		return false;
 	}
 	set_upcall_mac(eth, dev, 0);
@@ -176,7 +176,7 @@ int viaduct_pod(struct xdp_md *ctx)
 	if (!dev || (void *)(eth + 1) > end || accept_reinjected(eth, dev))
 		return XDP_PASS;
 	begin_packet();
-	if (has_offloaded_vlan_tag(ctx, dev) || !load_from_pod(ctx, dev->port_id))
+	if (has_offloaded_vlan_tag(ctx, dev) || !load_from_pod(ctx, dev->interface_id))
 		return XDP_PASS;
 	return redirect_known_flow(ctx, dev, TRACE_FROM_POD);
 }
@@ -184,7 +184,7 @@ int viaduct_pod(struct xdp_md *ctx)
 // Runs on the worker's end of an upcall veth. Redirects every packet to the worker's socket, or
 // drops it if there is no socket.
 SEC("xdp.frags")
-int viaduct_trunk(struct xdp_md *ctx)
+int viaduct_upcall(struct xdp_md *ctx)
 {
 	__u32 ifindex = ctx->ingress_ifindex;
 	__u32 *slot = bpf_map_lookup_elem(&upcall_slots, &ifindex);

@@ -39,17 +39,17 @@ static __always_inline bool parse_for_worker(struct xdp_md *ctx, struct ethhdr *
 }
 
 // Prepares `admit_packet` for a pod's frame. Returns false if it cannot be admitted.
-static __always_inline bool load_from_pod(struct xdp_md *ctx, __u32 port_id)
+static __always_inline bool load_from_pod(struct xdp_md *ctx, __u32 interface_id)
 {
-	const struct port *port = lookup_port(port_id).port;
+	const struct pod_interface *interface = lookup_interface(interface_id).entry;
 	struct scratch *scratch = get_scratch();
 
-	if (!scratch || !port || !port->uses_workers)
+	if (!scratch || !interface || !interface->uses_workers)
 		return false;
-	set_flow_origin(scratch, port->network, ctx->ingress_ifindex, 0, HANDLER_NONE);
-	scratch->flow.flags = port->policy_enforced * TRACK_ENFORCED;
-	scratch->xsk.src_id = port_id;
-	scratch->xsk.vni = port->vni;
+	set_flow_origin(scratch, interface->network, ctx->ingress_ifindex, 0, HANDLER_NONE);
+	scratch->flow.flags = interface->policy_enforced * TRACK_ENFORCED;
+	scratch->xsk.src_id = interface_id;
+	scratch->xsk.vni = interface->vni;
 	return parse_for_worker(ctx, (void *)(long)ctx->data, (void *)(long)ctx->data_end,
 				&scratch->pkt);
 }
@@ -82,7 +82,7 @@ __noinline int load_from_underlay(struct xdp_md *ctx)
 		return false;
 	set_flow_origin(scratch, network->id, node_number(&outer.saddr), outer.vni, HANDLER_NONE);
 	scratch->flow.flags = 0;
-	scratch->xsk.src_id = UNDERLAY_PORT;
+	scratch->xsk.src_id = UNDERLAY_INTERFACE;
 	scratch->xsk.vni = outer.vni;
 	source = lookup_route(network->id, outer.vni, &scratch->pkt.saddr);
 	return source.type == ROUTE_REMOTE && source.in_cluster;

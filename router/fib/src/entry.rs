@@ -26,7 +26,7 @@ pub struct Network {
 
 /// The FIB entry of a local pod's interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Port {
+pub struct PodInterface {
     /// The network that the pod is in.
     pub network: NetworkId,
     /// The pod's MAC address. Frames that are delivered to the pod have this destination MAC.

@@ -21,7 +21,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use viaduct_encap::Vni;
 
 use crate::lpm::Lpm;
-use crate::{Network, NetworkId, NextHop, Port, PortId, TunnelId};
+use crate::{InterfaceId, Network, NetworkId, NextHop, PodInterface, TunnelId};
 
 /// The forwarding table (FIB). Each overlay network has its own tables, so different networks can
 /// use the same addresses.
@@ -35,7 +35,7 @@ pub struct Fib {
     /// The VNI and ID of each network, sorted by VNI. A node has few networks, so a binary search
     /// of this list takes only one or two steps and stays within one cache line.
     pub(crate) vnis: Vec<(u32, NetworkId)>,
-    pub(crate) ports: Vec<Option<PortEntry>>,
+    pub(crate) interfaces: Vec<Option<InterfaceEntry>>,
     pub(crate) next_hops: Vec<Option<NextHopEntry>>,
 }
 
@@ -44,16 +44,16 @@ pub struct Fib {
 pub(crate) struct NetworkEntry {
     pub(crate) network: Network,
     /// The number of local pod interfaces in the network.
-    pub(crate) ports: usize,
-    pub(crate) local_v4: HashMap<u32, PortId>,
-    pub(crate) local_v6: HashMap<u128, PortId>,
+    pub(crate) interfaces: usize,
+    pub(crate) local_v4: HashMap<u32, InterfaceId>,
+    pub(crate) local_v6: HashMap<u128, InterfaceId>,
     pub(crate) remote_v4: Lpm<u32>,
     pub(crate) remote_v6: Lpm<u128>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct PortEntry {
-    pub(crate) port: Port,
+pub(crate) struct InterfaceEntry {
+    pub(crate) interface: PodInterface,
     /// The number of local pod addresses that are assigned to this pod interface.
     pub(crate) locals: usize,
 }
@@ -71,7 +71,7 @@ pub struct FibCounts {
     /// The number of overlay networks.
     pub networks: usize,
     /// The number of local pod interfaces.
-    pub ports: usize,
+    pub interfaces: usize,
     /// The number of local pod addresses.
     pub locals: usize,
     /// The number of prefixes that are routed to other nodes.
@@ -102,15 +102,15 @@ impl Fib {
         self.vnis.get(at).map(|&(_, id)| id)
     }
 
-    /// Looks up a pod interface by ID. Returns `None` for [`PortId::UNDERLAY`].
+    /// Looks up a pod interface by ID. Returns `None` for [`InterfaceId::UNDERLAY`].
     #[inline]
-    pub fn port(&self, id: PortId) -> Option<&Port> {
-        Some(&self.port_entry(id)?.port)
+    pub fn interface(&self, id: InterfaceId) -> Option<&PodInterface> {
+        Some(&self.interface_entry(id)?.interface)
     }
 
     /// Returns the ID of the local pod interface that has `address` in `network`.
     #[inline(always)]
-    pub fn local(&self, network: NetworkId, address: IpAddr) -> Option<PortId> {
+    pub fn local(&self, network: NetworkId, address: IpAddr) -> Option<InterfaceId> {
         let entry = self.network_entry(network)?;
         match address {
             IpAddr::V4(address) => entry.local_v4.get(&u32::from(address)),
@@ -143,11 +143,11 @@ impl Fib {
     }
 
     /// Iterates over the local pod interfaces in ID order.
-    pub fn ports(&self) -> impl Iterator<Item = (PortId, &Port)> {
+    pub fn interfaces(&self) -> impl Iterator<Item = (InterfaceId, &PodInterface)> {
         (0..)
-            .map(PortId)
-            .zip(&self.ports)
-            .filter_map(|(id, entry)| Some((id, &entry.as_ref()?.port)))
+            .map(InterfaceId)
+            .zip(&self.interfaces)
+            .filter_map(|(id, entry)| Some((id, &entry.as_ref()?.interface)))
     }
 
     /// Iterates over the next hops in ID order.
@@ -159,16 +159,16 @@ impl Fib {
     }
 
     /// Iterates over the local pod addresses, grouped by network and otherwise unordered.
-    pub fn locals(&self) -> impl Iterator<Item = (NetworkId, IpAddr, PortId)> {
+    pub fn locals(&self) -> impl Iterator<Item = (NetworkId, IpAddr, InterfaceId)> {
         self.network_entries().flat_map(|(id, entry)| {
             let v4 = entry
                 .local_v4
                 .iter()
-                .map(move |(&address, &port)| (id, Ipv4Addr::from(address).into(), port));
+                .map(move |(&address, &interface)| (id, Ipv4Addr::from(address).into(), interface));
             let v6 = entry
                 .local_v6
                 .iter()
-                .map(move |(&address, &port)| (id, Ipv6Addr::from(address).into(), port));
+                .map(move |(&address, &interface)| (id, Ipv6Addr::from(address).into(), interface));
             v4.chain(v6)
         })
     }
@@ -198,7 +198,7 @@ impl Fib {
     pub fn counts(&self) -> FibCounts {
         FibCounts {
             networks: self.networks().count(),
-            ports: self.ports().count(),
+            interfaces: self.interfaces().count(),
             locals: self.network_entries().map(|(_, e)| e.locals()).sum(),
             remotes: self.network_entries().map(|(_, e)| e.remotes()).sum(),
             next_hops: self.next_hops().count(),
@@ -211,8 +211,8 @@ impl Fib {
     }
 
     #[inline]
-    pub(crate) fn port_entry(&self, id: PortId) -> Option<&PortEntry> {
-        self.ports.get(usize::from(id.0))?.as_ref()
+    pub(crate) fn interface_entry(&self, id: InterfaceId) -> Option<&InterfaceEntry> {
+        self.interfaces.get(usize::from(id.0))?.as_ref()
     }
 
     #[inline]
@@ -239,7 +239,7 @@ impl NetworkEntry {
     pub(crate) fn new(network: Network) -> Self {
         Self {
             network,
-            ports: 0,
+            interfaces: 0,
             local_v4: HashMap::default(),
             local_v6: HashMap::default(),
             remote_v4: Lpm::default(),

@@ -1,6 +1,6 @@
 //! The IDs of FIB entries, and the packet marks that the eBPF programs share with nftables.
 //!
-//! Port, network and tunnel IDs are array indices, so allocators should take the lowest free one.
+//! Interface, network and tunnel IDs are array indices, so allocators should take the lowest free one.
 
 use std::fmt;
 
@@ -12,9 +12,9 @@ use viaduct_encap::{MacAddr, Vni};
 pub struct NetworkId(pub u16);
 
 /// The ID of a datapath interface, which is either a pod interface or the underlay interface. The
-/// ID is less than [`MAX_PORTS`].
+/// ID is less than [`MAX_INTERFACES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PortId(pub u16);
+pub struct InterfaceId(pub u16);
 
 /// The ID of a next hop, which is the tunnel to one other node in one network. The ID is less than
 /// [`MAX_TUNNELS`].
@@ -25,7 +25,7 @@ pub struct TunnelId(pub u32);
 pub const MAX_NETWORKS: u16 = 1024;
 /// The maximum number of interfaces in the FIB, counting the pod interfaces and the underlay
 /// interface.
-pub const MAX_PORTS: u16 = 4096;
+pub const MAX_INTERFACES: u16 = 4096;
 /// The maximum number of next hops in the FIB.
 pub const MAX_TUNNELS: u32 = 65_536;
 
@@ -134,7 +134,7 @@ pub const EGRESS_VNI: Vni = Vni::from_bytes([0xff, 0xff, 0xfd]);
 /// The high 14 bits of the marks of egress traffic that nftables has not yet let leave.
 pub const EGRESS_MARK: u32 = 0x766c_0000;
 
-impl PortId {
+impl InterfaceId {
     /// The ID of the underlay interface. That interface belongs to no network, so the FIB has no
     /// entry for it. The IDs of pod interfaces start at 1.
     pub const UNDERLAY: Self = Self(0);
@@ -146,12 +146,12 @@ impl fmt::Display for NetworkId {
     }
 }
 
-impl fmt::Display for PortId {
+impl fmt::Display for InterfaceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::UNDERLAY {
-            f.write_str("the underlay port")
+            f.write_str("the underlay interface")
         } else {
-            write!(f, "port {}", self.0)
+            write!(f, "interface {}", self.0)
         }
     }
 }

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::fib::{NetworkEntry, NextHopEntry, PortEntry};
+use crate::fib::{InterfaceEntry, NetworkEntry, NextHopEntry};
 use crate::{
-    Fib, FibUpdate, FibUpdateError, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Network, NetworkId,
-    NextHop, Port, PortId, TunnelId,
+    Fib, FibUpdate, FibUpdateError, InterfaceId, MAX_INTERFACES, MAX_NETWORKS, MAX_TUNNELS,
+    Network, NetworkId, NextHop, PodInterface, TunnelId,
 };
 
 impl Fib {
@@ -19,16 +19,21 @@ impl Fib {
         match *update {
             FibUpdate::PutNetwork { id, ref network } => self.check_put_network(id, network),
             FibUpdate::RemoveNetwork { id } => self.check_remove_network(id),
-            FibUpdate::PutPort { id, ref port } => self.check_put_port(id, port),
-            FibUpdate::RemovePort { id } => match self.require_port(id)?.locals {
+            FibUpdate::PutInterface { id, ref interface } => {
+                self.check_put_interface(id, interface)
+            }
+            FibUpdate::RemoveInterface { id } => match self.require_interface(id)?.locals {
                 0 => Ok(()),
-                locals => Err(FibUpdateError::PortInUse { port: id, locals }),
+                locals => Err(FibUpdateError::InterfaceInUse {
+                    interface: id,
+                    locals,
+                }),
             },
             FibUpdate::PutLocal {
                 network,
                 address,
-                port,
-            } => self.check_put_local(network, address, port),
+                interface,
+            } => self.check_put_local(network, address, interface),
             FibUpdate::RemoveLocal { network, address } => {
                 self.require_network(network)?;
                 match self.local(network, address) {
@@ -69,13 +74,13 @@ impl Fib {
         match *update {
             FibUpdate::PutNetwork { id, network } => self.put_network(id, network),
             FibUpdate::RemoveNetwork { id } => self.remove_network(id),
-            FibUpdate::PutPort { id, port } => self.put_port(id, port),
-            FibUpdate::RemovePort { id } => self.remove_port(id),
+            FibUpdate::PutInterface { id, interface } => self.put_interface(id, interface),
+            FibUpdate::RemoveInterface { id } => self.remove_interface(id),
             FibUpdate::PutLocal {
                 network,
                 address,
-                port,
-            } => self.put_local(network, address, port),
+                interface,
+            } => self.put_local(network, address, interface),
             FibUpdate::RemoveLocal { network, address } => self.remove_local(network, address),
             FibUpdate::PutRemote {
                 network,
@@ -103,18 +108,19 @@ impl Fib {
                 let old = self.network(id);
                 old.map_or(FibUpdate::RemoveNetwork { id }, put)
             }
-            FibUpdate::PutPort { id, .. } | FibUpdate::RemovePort { id } => {
-                let put = |&port: &Port| FibUpdate::PutPort { id, port };
-                self.port(id).map_or(FibUpdate::RemovePort { id }, put)
+            FibUpdate::PutInterface { id, .. } | FibUpdate::RemoveInterface { id } => {
+                let put = |&interface: &PodInterface| FibUpdate::PutInterface { id, interface };
+                self.interface(id)
+                    .map_or(FibUpdate::RemoveInterface { id }, put)
             }
             FibUpdate::PutLocal {
                 network, address, ..
             }
             | FibUpdate::RemoveLocal { network, address } => {
-                let put = |port| FibUpdate::PutLocal {
+                let put = |interface| FibUpdate::PutLocal {
                     network,
                     address,
-                    port,
+                    interface,
                 };
                 let old = self.local(network, address);
                 old.map_or(FibUpdate::RemoveLocal { network, address }, put)
@@ -159,29 +165,33 @@ impl Fib {
 
     fn check_remove_network(&self, id: NetworkId) -> Result<(), FibUpdateError> {
         let entry = self.require_network(id)?;
-        // Every local address belongs to a port, so a network without ports has none.
-        match (entry.ports, entry.remotes()) {
+        // Every local address belongs to an interface, so a network without any has none.
+        match (entry.interfaces, entry.remotes()) {
             (0, 0) => Ok(()),
-            (ports, remotes) => Err(FibUpdateError::NetworkInUse {
+            (interfaces, remotes) => Err(FibUpdateError::NetworkInUse {
                 network: id,
-                ports,
+                interfaces,
                 remotes,
             }),
         }
     }
 
-    fn check_put_port(&self, id: PortId, port: &Port) -> Result<(), FibUpdateError> {
-        if id == PortId::UNDERLAY {
-            return Err(FibUpdateError::UnderlayPort);
+    fn check_put_interface(
+        &self,
+        id: InterfaceId,
+        interface: &PodInterface,
+    ) -> Result<(), FibUpdateError> {
+        if id == InterfaceId::UNDERLAY {
+            return Err(FibUpdateError::UnderlayInterface);
         }
-        if id.0 >= MAX_PORTS {
+        if id.0 >= MAX_INTERFACES {
             return Err(FibUpdateError::PortOutOfRange(id));
         }
-        self.require_network(port.network)?;
-        match self.port_entry(id) {
-            Some(old) if old.locals > 0 && old.port.network != port.network => {
-                Err(FibUpdateError::PortInUse {
-                    port: id,
+        self.require_network(interface.network)?;
+        match self.interface_entry(id) {
+            Some(old) if old.locals > 0 && old.interface.network != interface.network => {
+                Err(FibUpdateError::InterfaceInUse {
+                    interface: id,
                     locals: old.locals,
                 })
             }
@@ -193,23 +203,23 @@ impl Fib {
         &self,
         network: NetworkId,
         address: IpAddr,
-        port: PortId,
+        interface: InterfaceId,
     ) -> Result<(), FibUpdateError> {
         self.require_network(network)?;
-        let port_network = self.require_port(port)?.port.network;
-        if port_network != network {
+        let interface_network = self.require_interface(interface)?.interface.network;
+        if interface_network != network {
             return Err(FibUpdateError::OtherNetwork {
                 network,
                 address,
-                port,
-                port_network,
+                interface,
+                interface_network,
             });
         }
         match self.local(network, address) {
-            Some(by) if by != port => Err(FibUpdateError::AddressTaken {
+            Some(by) if by != interface => Err(FibUpdateError::AddressTaken {
                 network,
                 address,
-                wanted: port,
+                wanted: interface,
                 by,
             }),
             _ => Ok(()),
@@ -221,8 +231,9 @@ impl Fib {
             .ok_or(FibUpdateError::UnknownNetwork(id))
     }
 
-    fn require_port(&self, id: PortId) -> Result<&PortEntry, FibUpdateError> {
-        self.port_entry(id).ok_or(FibUpdateError::UnknownPort(id))
+    fn require_interface(&self, id: InterfaceId) -> Result<&InterfaceEntry, FibUpdateError> {
+        self.interface_entry(id)
+            .ok_or(FibUpdateError::UnknownPort(id))
     }
 
     fn require_next_hop(&self, id: TunnelId) -> Result<&NextHopEntry, FibUpdateError> {
@@ -259,45 +270,50 @@ impl Fib {
         }
     }
 
-    fn put_port(&mut self, id: PortId, port: Port) {
+    fn put_interface(&mut self, id: InterfaceId, interface: PodInterface) {
         self.release_network(id);
-        if let Some(entry) = entry(&mut self.networks, port.network.0) {
-            entry.ports += 1;
+        if let Some(entry) = entry(&mut self.networks, interface.network.0) {
+            entry.interfaces += 1;
         }
-        match grown_slot(&mut self.ports, id.0) {
-            Some(Some(entry)) => entry.port = port,
-            Some(slot) => *slot = Some(PortEntry { port, locals: 0 }),
+        match grown_slot(&mut self.interfaces, id.0) {
+            Some(Some(entry)) => entry.interface = interface,
+            Some(slot) => {
+                *slot = Some(InterfaceEntry {
+                    interface,
+                    locals: 0,
+                });
+            }
             None => {}
         }
     }
 
-    fn remove_port(&mut self, id: PortId) {
+    fn remove_interface(&mut self, id: InterfaceId) {
         self.release_network(id);
-        if let Some(slot) = slot(&mut self.ports, id.0) {
+        if let Some(slot) = slot(&mut self.interfaces, id.0) {
             *slot = None;
         }
     }
 
     /// Decrements the count of pod interfaces in the network that the interface `id` belongs to.
-    fn release_network(&mut self, id: PortId) {
-        let Some(network) = self.port(id).map(|port| port.network) else {
+    fn release_network(&mut self, id: InterfaceId) {
+        let Some(network) = self.interface(id).map(|interface| interface.network) else {
             return;
         };
         if let Some(entry) = entry(&mut self.networks, network.0) {
-            entry.ports = entry.ports.saturating_sub(1);
+            entry.interfaces = entry.interfaces.saturating_sub(1);
         }
     }
 
-    fn put_local(&mut self, network: NetworkId, address: IpAddr, port: PortId) {
+    fn put_local(&mut self, network: NetworkId, address: IpAddr, interface: InterfaceId) {
         let Some(networks) = entry(&mut self.networks, network.0) else {
             return;
         };
         let old = match address {
-            IpAddr::V4(address) => networks.local_v4.insert(address.into(), port),
-            IpAddr::V6(address) => networks.local_v6.insert(address.into(), port),
+            IpAddr::V4(address) => networks.local_v4.insert(address.into(), interface),
+            IpAddr::V6(address) => networks.local_v6.insert(address.into(), interface),
         };
-        self.release_port(old);
-        if let Some(entry) = entry(&mut self.ports, port.0) {
+        self.release_interface(old);
+        if let Some(entry) = entry(&mut self.interfaces, interface.0) {
             entry.locals += 1;
         }
     }
@@ -310,12 +326,12 @@ impl Fib {
             IpAddr::V4(address) => networks.local_v4.remove(&address.into()),
             IpAddr::V6(address) => networks.local_v6.remove(&address.into()),
         };
-        self.release_port(old);
+        self.release_interface(old);
     }
 
     /// Decrements the count of addresses that are assigned to the pod interface `id`.
-    fn release_port(&mut self, id: Option<PortId>) {
-        if let Some(entry) = id.and_then(|id| entry(&mut self.ports, id.0)) {
+    fn release_interface(&mut self, id: Option<InterfaceId>) {
+        if let Some(entry) = id.and_then(|id| entry(&mut self.interfaces, id.0)) {
             entry.locals = entry.locals.saturating_sub(1);
         }
     }

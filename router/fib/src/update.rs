@@ -6,13 +6,14 @@ use ipnet::IpNet;
 use viaduct_encap::Vni;
 
 use crate::{
-    MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS, Network, NetworkId, NextHop, Port, PortId, TunnelId,
+    InterfaceId, MAX_INTERFACES, MAX_NETWORKS, MAX_TUNNELS, Network, NetworkId, NextHop,
+    PodInterface, TunnelId,
 };
 
 /// One change to the FIB. The `Put` variants replace any existing entry. Updates that are published
 /// together become visible to readers together.
 ///
-/// A published FIB has no dangling references. Add a network before its ports, and a port before
+/// A published FIB has no dangling references. Add a network before its pods, and a pod before
 /// its addresses. Add a network and a next hop before their remote prefixes. Remove entries in the
 /// opposite order.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,27 +31,27 @@ pub enum FibUpdate {
         id: NetworkId,
     },
     /// Adds or replaces a pod interface.
-    PutPort {
-        /// The pod interface's ID, which must not be [`PortId::UNDERLAY`].
-        id: PortId,
+    PutInterface {
+        /// The pod interface's ID, which must not be [`InterfaceId::UNDERLAY`].
+        id: InterfaceId,
         /// The new entry for the pod interface. An interface can move to another network only while
         /// it has no addresses.
-        port: Port,
+        interface: PodInterface,
     },
     /// Removes a pod interface, which must have no addresses left.
-    RemovePort {
+    RemoveInterface {
         /// The ID of the pod interface to remove.
-        id: PortId,
+        id: InterfaceId,
     },
     /// Assigns an address to a local pod.
     PutLocal {
-        /// The network that the address is in. It must be the network of the pod interface `port`.
+        /// The network that the address is in. It must be the network of `interface`.
         network: NetworkId,
         /// The pod's address.
         address: IpAddr,
         /// The pod interface that gets the address. To move an address to another interface, first
         /// remove the address from its current one.
-        port: PortId,
+        interface: InterfaceId,
     },
     /// Removes a local pod's address.
     RemoveLocal {
@@ -95,21 +96,23 @@ pub enum FibUpdateError {
     /// The network ID is not below [`MAX_NETWORKS`].
     #[error("cannot add {0}: at most {MAX_NETWORKS} networks are supported; use a lower number")]
     NetworkOutOfRange(NetworkId),
-    /// The interface ID is not below [`MAX_PORTS`].
-    #[error("cannot add {0}: at most {MAX_PORTS} ports are supported; use a lower number")]
-    PortOutOfRange(PortId),
+    /// The interface ID is not below [`MAX_INTERFACES`].
+    #[error(
+        "cannot add {0}: at most {MAX_INTERFACES} interfaces are supported; use a lower number"
+    )]
+    PortOutOfRange(InterfaceId),
     /// The tunnel ID is not below [`MAX_TUNNELS`].
     #[error("cannot add {0}: at most {MAX_TUNNELS} tunnels are supported; use a lower number")]
     TunnelOutOfRange(TunnelId),
     /// The update gives a pod interface the ID that is reserved for the underlay interface.
-    #[error("cannot add a pod as port 0: that is the underlay's; number pods from 1")]
-    UnderlayPort,
+    #[error("cannot add a pod as interface 0: that is the underlay's; number pods from 1")]
+    UnderlayInterface,
     /// The update refers to a network that does not exist.
     #[error("{0} is unknown: add it first")]
     UnknownNetwork(NetworkId),
     /// The update refers to a pod interface that does not exist.
     #[error("{0} is unknown: add it first")]
-    UnknownPort(PortId),
+    UnknownPort(InterfaceId),
     /// The update refers to a next hop that does not exist.
     #[error("{0} is unknown: add its next hop first")]
     UnknownTunnel(TunnelId),
@@ -136,22 +139,24 @@ pub enum FibUpdateError {
         /// The conflicting address.
         address: IpAddr,
         /// The pod interface that the update tried to assign the address to.
-        wanted: PortId,
+        wanted: InterfaceId,
         /// The pod interface that already has the address.
-        by: PortId,
+        by: InterfaceId,
     },
     /// The update assigns an address to a pod interface, but the address and the interface are in
     /// different networks.
-    #[error("cannot give {address} in {network} to {port}: that port is in {port_network}")]
+    #[error(
+        "cannot give {address} in {network} to {interface}: that interface is in {interface_network}"
+    )]
     OtherNetwork {
         /// The network that the update specifies.
         network: NetworkId,
         /// The address to assign.
         address: IpAddr,
         /// The pod interface that the update tried to assign the address to.
-        port: PortId,
+        interface: InterfaceId,
         /// The network that the pod interface belongs to.
-        port_network: NetworkId,
+        interface_network: NetworkId,
     },
     /// The prefix has host bits set.
     #[error("{prefix} is not a prefix: bits beyond its length are set; use {canonical}")]
@@ -179,25 +184,25 @@ pub enum FibUpdateError {
     },
     /// The network to remove still has pod interfaces or remote prefixes.
     #[error(
-        "cannot remove {network}: it still has {ports} ports and {remotes} remote prefixes; \
+        "cannot remove {network}: it still has {interfaces} interfaces and {remotes} remote prefixes; \
          remove these first"
     )]
     NetworkInUse {
         /// The network to remove.
         network: NetworkId,
         /// The number of pod interfaces in the network.
-        ports: usize,
+        interfaces: usize,
         /// The number of remote prefixes in the network.
         remotes: usize,
     },
     /// The pod interface still has addresses, so it cannot be removed or moved to another network.
     #[error(
-        "cannot remove {port} or change its network: it still has {locals} addresses; \
+        "cannot remove {interface} or change its network: it still has {locals} addresses; \
          remove these first"
     )]
-    PortInUse {
+    InterfaceInUse {
         /// The pod interface that the update tried to remove or to move to another network.
-        port: PortId,
+        interface: InterfaceId,
         /// The number of addresses that the pod interface still has.
         locals: usize,
     },

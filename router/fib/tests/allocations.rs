@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{ip, put_local, put_network, put_next_hop, put_port, put_remote};
+use common::{ip, put_interface, put_local, put_network, put_next_hop, put_remote};
 use common::{remove_local, remove_remote, vni};
-use viaduct_fib::{FibPublisher, FibReader, FibUpdate, NetworkId, PortId, TunnelId};
+use viaduct_fib::{FibPublisher, FibReader, FibUpdate, InterfaceId, NetworkId, TunnelId};
 
 /// How long the test waits for the reader to observe enough published versions of the FIB.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,7 +49,7 @@ fn readers_neither_allocate_nor_free() {
     assert_eq!(CALLS.get() - before, 2, "the counter works");
 
     let (mut publisher, factory) = FibPublisher::new();
-    for update in [put_network(0, 1), put_port(1, 0)] {
+    for update in [put_network(0, 1), put_interface(1, 0)] {
         publisher.apply(update).unwrap();
     }
     publisher.publish().unwrap();
@@ -111,7 +111,7 @@ fn watch(reader: &FibReader, stop: &AtomicBool, epochs: &AtomicU64) -> u64 {
         epochs.fetch_add(u64::from(fib.epoch() != last), Ordering::Relaxed);
         last = fib.epoch();
         black_box(fib.network_by_vni(vni(1)));
-        black_box(fib.port(PortId(1)));
+        black_box(fib.interface(InterfaceId(1)));
         for address in addresses {
             black_box(fib.local(NetworkId(0), address));
             let tunnel = black_box(fib.remote(NetworkId(0), address));

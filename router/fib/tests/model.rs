@@ -5,19 +5,19 @@ mod common;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use common::{network, next_hop, port};
+use common::{interface, network, next_hop};
 use ipnet::IpNet;
 use proptest::prelude::*;
 use viaduct_fib::{
-    Fib, FibPublisher, FibUpdate, Network, NetworkId, NextHop, Port, PortId, TunnelId,
+    Fib, FibPublisher, FibUpdate, InterfaceId, Network, NetworkId, NextHop, PodInterface, TunnelId,
 };
 
 #[derive(Clone, Default)]
 struct ReferenceFib {
     networks: BTreeMap<NetworkId, Network>,
-    ports: BTreeMap<PortId, Port>,
+    interfaces: BTreeMap<InterfaceId, PodInterface>,
     next_hops: BTreeMap<TunnelId, NextHop>,
-    locals: BTreeMap<(NetworkId, IpAddr), PortId>,
+    locals: BTreeMap<(NetworkId, IpAddr), InterfaceId>,
     remotes: BTreeMap<(NetworkId, IpNet), TunnelId>,
 }
 
@@ -34,32 +34,36 @@ impl ReferenceFib {
             }
             FibUpdate::RemoveNetwork { id } => {
                 self.networks.contains_key(id)
-                    && self.ports.values().all(|port| port.network != *id)
+                    && self
+                        .interfaces
+                        .values()
+                        .all(|interface| interface.network != *id)
                     && self.remotes.keys().all(|(network, _)| network != id)
             }
-            FibUpdate::PutPort { id, port } => {
+            FibUpdate::PutInterface { id, interface } => {
                 let same = self
-                    .ports
+                    .interfaces
                     .get(id)
-                    .is_some_and(|old| old.network == port.network);
+                    .is_some_and(|old| old.network == interface.network);
                 let unused = self.locals.values().all(|owner| owner != id);
                 (1..4096).contains(&id.0)
-                    && self.networks.contains_key(&port.network)
+                    && self.networks.contains_key(&interface.network)
                     && (same || unused)
             }
-            FibUpdate::RemovePort { id } => {
-                self.ports.contains_key(id) && self.locals.values().all(|port| port != id)
+            FibUpdate::RemoveInterface { id } => {
+                self.interfaces.contains_key(id)
+                    && self.locals.values().all(|interface| interface != id)
             }
             FibUpdate::PutLocal {
                 network,
                 address,
-                port,
+                interface,
             } => {
                 let owner = self.locals.get(&(*network, *address));
-                self.ports
-                    .get(port)
-                    .is_some_and(|port| port.network == *network)
-                    && owner.is_none_or(|owner| owner == port)
+                self.interfaces
+                    .get(interface)
+                    .is_some_and(|interface| interface.network == *network)
+                    && owner.is_none_or(|owner| owner == interface)
             }
             FibUpdate::RemoveLocal { network, address } => {
                 self.locals.contains_key(&(*network, *address))
@@ -88,13 +92,13 @@ impl ReferenceFib {
         match update {
             FibUpdate::PutNetwork { id, network } => _ = self.networks.insert(id, network),
             FibUpdate::RemoveNetwork { id } => _ = self.networks.remove(&id),
-            FibUpdate::PutPort { id, port } => _ = self.ports.insert(id, port),
-            FibUpdate::RemovePort { id } => _ = self.ports.remove(&id),
+            FibUpdate::PutInterface { id, interface } => _ = self.interfaces.insert(id, interface),
+            FibUpdate::RemoveInterface { id } => _ = self.interfaces.remove(&id),
             FibUpdate::PutLocal {
                 network,
                 address,
-                port,
-            } => _ = self.locals.insert((network, address), port),
+                interface,
+            } => _ = self.locals.insert((network, address), interface),
             FibUpdate::RemoveLocal { network, address } => {
                 _ = self.locals.remove(&(network, address));
             }
@@ -126,7 +130,10 @@ impl ReferenceFib {
             fib.networks()
                 .eq(self.networks.iter().map(|(id, n)| (*id, n)))
         );
-        assert!(fib.ports().eq(self.ports.iter().map(|(id, p)| (*id, p))));
+        assert!(
+            fib.interfaces()
+                .eq(self.interfaces.iter().map(|(id, p)| (*id, p)))
+        );
         assert!(
             fib.next_hops()
                 .eq(self.next_hops.iter().map(|(id, n)| (*id, n)))
@@ -137,7 +144,7 @@ impl ReferenceFib {
         assert_eq!(remotes, self.remotes);
         let counts = fib.counts();
         assert_eq!(counts.networks, self.networks.len());
-        assert_eq!(counts.ports, self.ports.len());
+        assert_eq!(counts.interfaces, self.interfaces.len());
         assert_eq!(counts.locals, locals.len());
         assert_eq!(counts.remotes, remotes.len());
         assert_eq!(counts.next_hops, self.next_hops.len());
@@ -173,8 +180,8 @@ fn network_id() -> impl Strategy<Value = NetworkId> {
     number(1024).prop_map(|id| NetworkId(id.try_into().expect("small")))
 }
 
-fn port_id() -> impl Strategy<Value = PortId> {
-    number(4096).prop_map(|id| PortId(id.try_into().expect("small")))
+fn interface_id() -> impl Strategy<Value = InterfaceId> {
+    number(4096).prop_map(|id| InterfaceId(id.try_into().expect("small")))
 }
 
 fn tunnel_id() -> impl Strategy<Value = TunnelId> {
@@ -208,19 +215,21 @@ fn update() -> impl Strategy<Value = FibUpdate> {
         id,
         network: network(vni),
     });
-    let put_port = (port_id(), network_id(), any::<u32>()).prop_map(|(id, network, identity)| {
-        FibUpdate::PutPort {
-            id,
-            port: port(network.0, identity),
-        }
-    });
-    let put_local = (network_id(), address(), port_id()).prop_map(|(network, address, port)| {
-        FibUpdate::PutLocal {
-            network,
-            address,
-            port,
-        }
-    });
+    let put_interface =
+        (interface_id(), network_id(), any::<u32>()).prop_map(|(id, network, identity)| {
+            FibUpdate::PutInterface {
+                id,
+                interface: interface(network.0, identity),
+            }
+        });
+    let put_local =
+        (network_id(), address(), interface_id()).prop_map(|(network, address, interface)| {
+            FibUpdate::PutLocal {
+                network,
+                address,
+                interface,
+            }
+        });
     let put_remote = (network_id(), prefix(), tunnel_id()).prop_map(|(network, prefix, tunnel)| {
         FibUpdate::PutRemote {
             network,
@@ -236,8 +245,8 @@ fn update() -> impl Strategy<Value = FibUpdate> {
     prop_oneof![
         4 => put_network,
         1 => network_id().prop_map(|id| FibUpdate::RemoveNetwork { id }),
-        4 => put_port,
-        1 => port_id().prop_map(|id| FibUpdate::RemovePort { id }),
+        4 => put_interface,
+        1 => interface_id().prop_map(|id| FibUpdate::RemoveInterface { id }),
         8 => put_local,
         4 => (network_id(), address()).prop_map(|(network, address)| FibUpdate::RemoveLocal { network, address }),
         8 => put_remote,

@@ -3,12 +3,12 @@
 mod common;
 
 use common::{
-    ip, network, next_hop, port, put_local, put_network, put_next_hop, put_port, put_remote,
-    remove_local, remove_remote, vni,
+    interface, ip, network, next_hop, put_interface, put_local, put_network, put_next_hop,
+    put_remote, remove_local, remove_remote, vni,
 };
 use viaduct_fib::{
-    FibCounts, FibPublisher, FibUpdate, FibUpdateError, MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS,
-    NetworkId, PortId, TunnelId,
+    FibCounts, FibPublisher, FibUpdate, FibUpdateError, InterfaceId, MAX_INTERFACES, MAX_NETWORKS,
+    MAX_TUNNELS, NetworkId, TunnelId,
 };
 
 /// Returns a FIB publisher with staged updates that add two networks, three pod interfaces and two
@@ -18,9 +18,9 @@ fn publisher() -> (FibPublisher, viaduct_fib::FibReaderFactory) {
     for update in [
         put_network(0, 1),
         put_network(1, 7),
-        put_port(1, 0),
-        put_port(2, 0),
-        put_port(3, 1),
+        put_interface(1, 0),
+        put_interface(2, 0),
+        put_interface(3, 1),
         put_local(0, "10.244.1.2", 1),
         put_local(0, "fd00::2", 1),
         put_local(1, "10.244.1.2", 3),
@@ -59,12 +59,18 @@ fn lookups_return_published_entries() {
     assert_eq!(fib.network(NetworkId(2)), None);
     assert_eq!(fib.network_by_vni(vni(7)), Some(NetworkId(1)));
     assert_eq!(fib.network_by_vni(vni(2)), None);
-    assert_eq!(fib.port(PortId(3)), Some(&port(1, 0)));
-    assert_eq!(fib.port(PortId::UNDERLAY), None);
-    assert_eq!(fib.port(PortId(u16::MAX)), None);
-    assert_eq!(fib.local(NetworkId(0), ip("10.244.1.2")), Some(PortId(1)));
-    assert_eq!(fib.local(NetworkId(1), ip("10.244.1.2")), Some(PortId(3)));
-    assert_eq!(fib.local(NetworkId(0), ip("fd00::2")), Some(PortId(1)));
+    assert_eq!(fib.interface(InterfaceId(3)), Some(&interface(1, 0)));
+    assert_eq!(fib.interface(InterfaceId::UNDERLAY), None);
+    assert_eq!(fib.interface(InterfaceId(u16::MAX)), None);
+    assert_eq!(
+        fib.local(NetworkId(0), ip("10.244.1.2")),
+        Some(InterfaceId(1))
+    );
+    assert_eq!(
+        fib.local(NetworkId(1), ip("10.244.1.2")),
+        Some(InterfaceId(3))
+    );
+    assert_eq!(fib.local(NetworkId(0), ip("fd00::2")), Some(InterfaceId(1)));
     assert_eq!(fib.local(NetworkId(1), ip("fd00::2")), None);
     let remote = |address| fib.remote(NetworkId(0), ip(address));
     assert_eq!(remote("10.244.2.6"), Some(TunnelId(0)));
@@ -77,7 +83,7 @@ fn lookups_return_published_entries() {
 
     let counts = FibCounts {
         networks: 2,
-        ports: 3,
+        interfaces: 3,
         locals: 3,
         remotes: 3,
         next_hops: 2,
@@ -85,7 +91,7 @@ fn lookups_return_published_entries() {
     assert_eq!(fib.counts(), counts);
     assert_eq!(fib.networks().count(), 2);
     assert_eq!(
-        fib.ports().map(|(id, _)| id.0).collect::<Vec<_>>(),
+        fib.interfaces().map(|(id, _)| id.0).collect::<Vec<_>>(),
         [1, 2, 3]
     );
     assert_eq!(fib.locals().count(), 3);
@@ -102,7 +108,7 @@ fn put_replaces_existing_entries() {
         put_next_hop(0, 10),               // the node has moved
         put_remote(0, "10.244.2.7/32", 0), // the pod has moved
         put_local(0, "10.244.1.2", 1),     // unchanged
-        put_port(2, 1),                    // a port without addresses changes its network
+        put_interface(2, 1),               // an interface without addresses changes its network
     ] {
         publisher.apply(update).expect("a consistent update");
     }
@@ -115,15 +121,24 @@ fn put_replaces_existing_entries() {
     assert_eq!(fib.next_hop(TunnelId(0)), Some(&next_hop(10)));
     let pod = ip("10.244.2.7");
     assert_eq!(fib.remote(NetworkId(0), pod), Some(TunnelId(0)));
-    assert_eq!(fib.local(NetworkId(0), ip("10.244.1.2")), Some(PortId(1)));
-    assert_eq!(fib.port(PortId(2)).map(|port| port.network.0), Some(1));
+    assert_eq!(
+        fib.local(NetworkId(0), ip("10.244.1.2")),
+        Some(InterfaceId(1))
+    );
+    assert_eq!(
+        fib.interface(InterfaceId(2))
+            .map(|interface| interface.network.0),
+        Some(1)
+    );
 }
 
 #[test]
 fn everything_can_be_removed_again() {
     let (mut publisher, factory) = publisher();
     assert_eq!(publisher.publish(), Ok(1));
-    let ports = [1, 2, 3].map(|id| FibUpdate::RemovePort { id: PortId(id) });
+    let interfaces = [1, 2, 3].map(|id| FibUpdate::RemoveInterface {
+        id: InterfaceId(id),
+    });
     let tunnels = [0, 1].map(|id| FibUpdate::RemoveNextHop {
         tunnel: TunnelId(id),
     });
@@ -138,7 +153,7 @@ fn everything_can_be_removed_again() {
     ];
     for update in entries
         .into_iter()
-        .chain(ports)
+        .chain(interfaces)
         .chain(tunnels)
         .chain(networks)
     {
@@ -155,23 +170,23 @@ fn numbers_out_of_range() {
         "cannot add network 1024: at most 1024 networks are supported; use a lower number"
     );
     assert_eq!(
-        rejection_message(put_port(MAX_PORTS, 0)),
-        "cannot add port 4096: at most 4096 ports are supported; use a lower number"
+        rejection_message(put_interface(MAX_INTERFACES, 0)),
+        "cannot add interface 4096: at most 4096 interfaces are supported; use a lower number"
     );
     assert_eq!(
         rejection_message(put_next_hop(MAX_TUNNELS, 1)),
         "cannot add tunnel 65536: at most 65536 tunnels are supported; use a lower number"
     );
     assert_eq!(
-        rejection_message(put_port(0, 0)),
-        "cannot add a pod as port 0: that is the underlay's; number pods from 1"
+        rejection_message(put_interface(0, 0)),
+        "cannot add a pod as interface 0: that is the underlay's; number pods from 1"
     );
 }
 
 #[test]
 fn unknown_references_are_rejected() {
     let network = "network 5 is unknown: add it first";
-    assert_eq!(rejection_message(put_port(4, 5)), network);
+    assert_eq!(rejection_message(put_interface(4, 5)), network);
     assert_eq!(rejection_message(put_local(5, "10.0.0.1", 1)), network);
     assert_eq!(rejection_message(put_remote(5, "10.0.0.0/24", 0)), network);
     assert_eq!(rejection_message(remove_local(5, "10.0.0.1")), network);
@@ -180,11 +195,11 @@ fn unknown_references_are_rejected() {
         rejection_message(FibUpdate::RemoveNetwork { id: NetworkId(5) }),
         network
     );
-    let port = "port 9 is unknown: add it first";
-    assert_eq!(rejection_message(put_local(0, "10.0.0.1", 9)), port);
+    let message = "interface 9 is unknown: add it first";
+    assert_eq!(rejection_message(put_local(0, "10.0.0.1", 9)), message);
     assert_eq!(
-        rejection_message(FibUpdate::RemovePort { id: PortId(9) }),
-        port
+        rejection_message(FibUpdate::RemoveInterface { id: InterfaceId(9) }),
+        message
     );
     let tunnel = "tunnel 9 is unknown: add its next hop first";
     assert_eq!(rejection_message(put_remote(0, "10.0.0.0/24", 9)), tunnel);
@@ -212,11 +227,11 @@ fn conflicts() {
     );
     assert_eq!(
         rejection_message(put_local(0, "10.244.1.2", 2)),
-        "cannot give 10.244.1.2 in network 0 to port 2: port 1 has it; remove it from there first"
+        "cannot give 10.244.1.2 in network 0 to interface 2: interface 1 has it; remove it from there first"
     );
     assert_eq!(
         rejection_message(put_local(0, "10.244.1.9", 3)),
-        "cannot give 10.244.1.9 in network 0 to port 3: that port is in network 1"
+        "cannot give 10.244.1.9 in network 0 to interface 3: that interface is in network 1"
     );
     let meant = "10.244.3.1/24 is not a prefix: bits beyond its length are set; use 10.244.3.0/24";
     assert_eq!(rejection_message(put_remote(0, "10.244.3.1/24", 0)), meant);
@@ -227,15 +242,15 @@ fn conflicts() {
 fn entries_in_use_cannot_be_removed() {
     assert_eq!(
         rejection_message(FibUpdate::RemoveNetwork { id: NetworkId(0) }),
-        "cannot remove network 0: it still has 2 ports and 3 remote prefixes; remove these first"
+        "cannot remove network 0: it still has 2 interfaces and 3 remote prefixes; remove these first"
     );
-    let port = "cannot remove port 1 or change its network: it still has 2 addresses; \
+    let message = "cannot remove interface 1 or change its network: it still has 2 addresses; \
                 remove these first";
     assert_eq!(
-        rejection_message(FibUpdate::RemovePort { id: PortId(1) }),
-        port
+        rejection_message(FibUpdate::RemoveInterface { id: InterfaceId(1) }),
+        message
     );
-    assert_eq!(rejection_message(put_port(1, 1)), port);
+    assert_eq!(rejection_message(put_interface(1, 1)), message);
     assert_eq!(
         rejection_message(FibUpdate::RemoveNextHop {
             tunnel: TunnelId(0)
@@ -247,8 +262,8 @@ fn entries_in_use_cannot_be_removed() {
 #[test]
 fn rejected_update_keeps_earlier_staged_updates() {
     let (mut publisher, factory) = publisher();
-    let refused = publisher.apply(put_port(4, 5));
+    let refused = publisher.apply(put_interface(4, 5));
     assert_eq!(refused, Err(FibUpdateError::UnknownNetwork(NetworkId(5))));
     assert_eq!(publisher.publish(), Ok(1));
-    assert_eq!(factory.reader().load().counts().ports, 3);
+    assert_eq!(factory.reader().load().counts().interfaces, 3);
 }

@@ -7,10 +7,10 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{ip, next_hop, put_local, put_network, put_next_hop, put_port, put_remote};
+use common::{ip, next_hop, put_interface, put_local, put_network, put_next_hop, put_remote};
 use common::{remove_local, remove_remote};
 use viaduct_fib::{
-    FibPublisher, FibReader, FibReaderFactory, FibUpdate, NetworkId, PortId, TunnelId,
+    FibPublisher, FibReader, FibReaderFactory, FibUpdate, InterfaceId, NetworkId, TunnelId,
 };
 
 fn is_send<T: Send>() {}
@@ -56,13 +56,13 @@ fn both_copies_are_equal_after_each_publication() {
     let reader = factory.reader();
     let updates = [
         put_network(0, 1),
-        put_port(1, 0),
+        put_interface(1, 0),
         put_local(0, "10.0.0.1", 1),
         put_next_hop(3, 1),
         put_remote(0, "10.1.0.0/24", 3),
         remove_remote(0, "10.1.0.0/24"),
         remove_local(0, "10.0.0.1"),
-        FibUpdate::RemovePort { id: PortId(1) },
+        FibUpdate::RemoveInterface { id: InterfaceId(1) },
     ];
     for (epoch, update) in (1..).zip(updates) {
         publisher.apply(update).unwrap();
@@ -150,7 +150,7 @@ fn readers_see_only_whole_publications() {
     let (mut publisher, factory) = FibPublisher::new();
     for update in [
         put_network(0, 1),
-        put_port(1, 0),
+        put_interface(1, 0),
         put_next_hop(0, 0),
         put_next_hop(1, 1),
         put_remote(0, "10.1.0.0/16", 0),
@@ -227,7 +227,7 @@ fn watch(reader: &FibReader, stop: &AtomicBool) -> u64 {
         let tunnel = Some(TunnelId(u32::from(is_local)));
         assert_eq!(fib.remote(NetworkId(0), ip("10.1.2.3")), tunnel);
         let local = fib.local(NetworkId(0), ip("10.1.0.1"));
-        assert_eq!(local, is_local.then_some(PortId(1)));
+        assert_eq!(local, is_local.then_some(InterfaceId(1)));
         assert_eq!(fib.remote(NetworkId(0), ip("fd00::1")), tunnel);
         assert_eq!(fib.next_hop(TunnelId(1)), Some(&next_hop(1)));
         if stopping {

@@ -13,7 +13,7 @@ use viaduct_ir::Protocol;
 use super::flow_entry::{FlowEntry, FlowTuple, OWNER_FLOW_TABLE};
 use super::flow_table::FlowTable;
 use crate::netlink::Netlink;
-use crate::pins::HOOK_MAP;
+use crate::pins::FORWARDING_MAP;
 
 const MAPS: [&str; 6] = [
     "translated_tcp",
@@ -50,7 +50,7 @@ pub(super) fn remove(pins: &Path, flows: &[FlowTuple]) {
         }
     }
     for map in MAPS {
-        let _ = fs::remove_file(pins.join(format!("{HOOK_MAP}{map}-1")));
+        let _ = fs::remove_file(pins.join(format!("{FORWARDING_MAP}{map}-1")));
     }
 }
 

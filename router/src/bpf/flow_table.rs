@@ -21,7 +21,7 @@ use super::keys::to_mapped_octets;
 use super::maps::BpfMap;
 use super::{BpfDatapath, classifier, failed, format_error_chain};
 use crate::error::RouterError;
-use crate::pins::{HOOK_MAP, attached_program_ids};
+use crate::pins::{FORWARDING_MAP, attached_program_ids};
 
 pub(super) const CONTROL_PROGRAM: &str = "viaduct_flow_control";
 pub(super) const PINNED_MAPS: [&str; 2] = ["flow_table", "flow_usage"];
@@ -109,7 +109,7 @@ bpf_struct! { FlowCommand = flow_command { operation, tuple, entry } }
 
 /// Returns the pins of the table and of its usage counts.
 pub(super) fn pin_paths(pins: &Path) -> [PathBuf; 2] {
-    PINNED_MAPS.map(|map| pins.join(format!("{HOOK_MAP}{map}-{LAYOUT_VERSION}")))
+    PINNED_MAPS.map(|map| pins.join(format!("{FORWARDING_MAP}{map}-{LAYOUT_VERSION}")))
 }
 
 /// Unpins the table if no program is attached, because it has missed the traffic since. Also unpins

@@ -22,12 +22,12 @@ pub(crate) struct DeviceEntry {
     pub(crate) mac: [u8; 6],
     /// 1 if the kernel cannot forward packets for the pod's network, so that there is no kernel
     /// fallback.
-    pub(crate) no_slow_path: u8,
+    pub(crate) no_kernel_fallback: u8,
     /// 1 if the interface is a veth that runs native XDP. Because of VLAN offload, a packet on such
     /// an interface might have its VLAN tag in metadata instead of in its headers.
     pub(crate) native_veth: u8,
-    /// The interface's `PortId`.
-    pub(crate) port: u16,
+    /// The interface's `InterfaceId`.
+    pub(crate) interface_id: u16,
     /// 1 if the pod's packets are not steered to the workers.
     pub(crate) bypasses_workers: u8,
     pub(crate) generic_xdp: u8,
@@ -35,8 +35,8 @@ pub(crate) struct DeviceEntry {
     pub(crate) first_worker: u32,
 }
 bpf_struct! { DeviceEntry = device_entry {
-    base: xsk_base, queues, workers, vni, mac, no_slow_path: no_kernel_fallback, native_veth,
-    port: port_id, bypasses_workers, generic_xdp, first_worker
+    base: xsk_base, queues, workers, vni, mac, no_kernel_fallback, native_veth,
+    interface_id: interface_id, bypasses_workers, generic_xdp, first_worker
 } }
 
 /// A map entry that describes a worker's upcall veth, which passes packets between the tc programs

@@ -11,8 +11,8 @@ use viaduct_fib::{
 };
 
 use super::{
-    MAX_NEXT_HOPS, MAX_PORTS, failed, flow_resize, format_error_chain, kernel_at_least, nodeport,
-    object, reset_timeout, small_maps, udp_flows,
+    MAX_INTERFACES, MAX_NEXT_HOPS, failed, flow_resize, format_error_chain, kernel_at_least,
+    nodeport, object, reset_timeout, small_maps, udp_flows,
 };
 use crate::error::RouterError;
 use crate::upcall;
@@ -137,7 +137,7 @@ impl BpfLoadOptions {
             .map_max_entries("xsks", self.slots)
             .map_max_entries("native_peers", native_peers)
             .map_max_entries("native_leases", 2 * native_peers)
-            .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_PORTS))
+            .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_INTERFACES))
             .load(&object::forwarding_programs(
                 has_multi_buffer(),
                 udp_flows::is_supported(),

@@ -43,14 +43,14 @@ pub(crate) struct LeaseRequest {
     pub(crate) packets: u32,
     pub(crate) ifindex: u32,
     pub(crate) vni: u32,
-    pub(crate) port_id: u32,
+    pub(crate) interface_id: u32,
     pub(crate) ports: [u16; 2],
     pub(crate) protocol: u32,
     pub(crate) len: u32,
     pub(crate) ack: u32,
 }
 bpf_struct! { LeaseRequest = lease_request {
-    header, addresses, bytes, packets, ifindex, vni, port_id, ports, protocol, len, ack
+    header, addresses, bytes, packets, ifindex, vni, interface_id, ports, protocol, len, ack
 } }
 
 /// One worker's access to the flow table.

@@ -89,7 +89,7 @@ use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
 
 /// The number of port IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.
-const MAX_PORTS: u32 = 4096;
+const MAX_INTERFACES: u32 = 4096;
 
 /// The number of next hop IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.
 const MAX_NEXT_HOPS: u32 = 65536;

@@ -17,7 +17,7 @@ use super::flow_table::{FlowCommand, FlowOperation, FlowTable};
 use super::maps::BpfArray;
 use super::mirror::MapOps;
 use crate::error::RouterError;
-use crate::pins::HOOK_MAP;
+use crate::pins::FORWARDING_MAP;
 use crate::sys::now;
 
 /// The maps of `nodeport.h`.
@@ -139,7 +139,7 @@ fn list(flows: &FlowTable) -> io::Result<Vec<NodePortConnection>> {
 
 /// Returns the pin of the reserved ports, in layout 1. It exists while there may be connections.
 pub(super) fn pin_path(pins: &Path) -> PathBuf {
-    pins.join(format!("{HOOK_MAP}nodeport_holds-1"))
+    pins.join(format!("{FORWARDING_MAP}nodeport_holds-1"))
 }
 
 /// Configures the loader to pin the reserved ports in `pins`, or to reuse those there. Without

@@ -12,7 +12,7 @@ const TAIL_CALL: &[u8] = b"\xb7\x04\0\0ctdv\x85\0\0\0\x0c\0\0\0";
 /// that flag. Without `multi_buffer`, the name is therefore shortened in the string tables.
 /// Without `tail_calls`, the instruction before each tail call replaces it.
 pub(super) fn forwarding_programs(multi_buffer: bool, tail_calls: bool) -> Cow<'static, [u8]> {
-    let object: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/hooks.bpf.o"));
+    let object: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/forwarding.bpf.o"));
     let find = |pattern: &'static [u8]| {
         (0..object.len()).filter(move |at| object[*at..].starts_with(pattern))
     };

@@ -29,7 +29,7 @@ pub struct BpfVerdictCounts {
     pub tunnel_from_pod: u64,
     /// Packets that would have been passed to the kernel, but were dropped because the kernel does
     /// not forward packets for their network.
-    pub no_slow_path: u64,
+    pub no_kernel_fallback: u64,
     /// Multicast and broadcast packets from pods that were dropped. Neighbour discovery is exempt.
     pub multicast: u64,
     /// Frames dropped because they have a VLAN tag.
@@ -65,7 +65,7 @@ impl BpfDatapath {
             spoofed: n(4),
             unknown_vtep: n(5),
             tunnel_from_pod: n(6),
-            no_slow_path: n(7),
+            no_kernel_fallback: n(7),
             multicast: n(8),
             vlan_tagged: n(9),
             malformed: n(10),

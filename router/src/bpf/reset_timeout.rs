@@ -10,12 +10,12 @@ use super::flow_timeouts::conntrack_sysctl;
 use super::libbpf::{SharedMaps, set_program};
 use super::{BpfDatapath, failed, udp_flows};
 use crate::error::RouterError;
-use crate::pins::HOOK_MAP;
+use crate::pins::FORWARDING_MAP;
 
 const SLOTS: &str = "reset_program";
 
 pub(super) fn pin_map(loader: &mut EbpfLoader<'_>, pins: &Path) {
-    loader.map_pin_path(SLOTS, pins.join(format!("{HOOK_MAP}{SLOTS}-1")));
+    loader.map_pin_path(SLOTS, pins.join(format!("{FORWARDING_MAP}{SLOTS}-1")));
 }
 
 /// Returns the maps that the program needs, or `None` if the kernel cannot run it.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, InterfaceId};
 use viaduct_ir::{PolicyTables, Protocol};
 
 use super::flow_entry::{FlowEntry, FlowTuple};
@@ -58,7 +58,7 @@ impl TestProgram {
 pub enum TestRunVerdict {
     /// The program forwarded the frame. The values are the output interface and the rewritten
     /// frame.
-    Forwarded(PortId, Vec<u8>),
+    Forwarded(InterfaceId, Vec<u8>),
     /// The program passed the frame on, for a worker or the kernel to handle.
     Passed,
     /// The program dropped the frame.
@@ -211,20 +211,20 @@ impl BpfTestRunner {
         frame: &[u8],
     ) -> Result<TestRunVerdict, RouterError> {
         let name = program.name();
-        let before = self.tx_packets_by_port()?;
+        let before = self.tx_packets_by_interface()?;
         let (return_code, out) = run_classifier(&mut self.ebpf, name, None, frame)?;
         match return_code {
             TCX_NEXT => Ok(TestRunVerdict::Passed),
             TC_ACT_REDIRECT => {
-                let after = self.tx_packets_by_port()?;
-                let port = after.iter().find(|(id, sent)| before.get(id) != Some(sent));
-                let port = port.map(|(id, _)| *id).ok_or_else(|| {
+                let after = self.tx_packets_by_interface()?;
+                let interface = after.iter().find(|(id, sent)| before.get(id) != Some(sent));
+                let interface = interface.map(|(id, _)| *id).ok_or_else(|| {
                     RouterError::new(
                         format!("cannot test-run {name} on a frame"),
                         "no interface counted the redirected frame",
                     )
                 })?;
-                Ok(TestRunVerdict::Forwarded(port, out))
+                Ok(TestRunVerdict::Forwarded(interface, out))
             }
             _ => Ok(TestRunVerdict::Dropped),
         }
@@ -258,10 +258,10 @@ impl BpfTestRunner {
         Ok(run.duration)
     }
 
-    fn tx_packets_by_port(&self) -> Result<BTreeMap<PortId, u64>, RouterError> {
-        let ports = self.fast_path.ports();
-        ports
-            .map(|id| Ok((id, self.fast_path.port_counters(id)?.tx_packets)))
+    fn tx_packets_by_interface(&self) -> Result<BTreeMap<InterfaceId, u64>, RouterError> {
+        let interfaces = self.fast_path.interfaces();
+        interfaces
+            .map(|id| Ok((id, self.fast_path.interface_counters(id)?.tx_packets)))
             .collect()
     }
 }

@@ -62,14 +62,14 @@ fn the_verifier_accepts_the_forwarding_programs() {
         };
         let pins = pins();
         let loaded = BpfDatapath::load(pins.path(), &[], options);
-        let mut hooks = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
+        let mut programs = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
         if features.memif {
-            hooks.load_lease_programs(1).unwrap();
+            programs.load_lease_programs(1).unwrap();
             load_memif_steering(1, 2, false, &[0; 2 * 8192], 3).unwrap();
         }
         // The loader hides a rejection by trying again without this setting.
-        assert_eq!(hooks.reads_kernel, super::has_btf());
-        for (name, program) in hooks.ebpf.programs() {
+        assert_eq!(programs.reads_kernel, super::has_btf());
+        for (name, program) in programs.ebpf.programs() {
             let info = program.info().expect("a loaded program");
             // Linux reports the count since 5.16.
             let verified = info.verified_instruction_count().unwrap_or(0);

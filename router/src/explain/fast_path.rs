@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::{Fragment, IpPacket, OuterHeaders};
-use viaduct_fib::{Fib, Port, PortId};
+use viaduct_fib::{Fib, InterfaceId, PodInterface};
 
 use super::ParsedFrame;
 use crate::forward::{DEFAULT_NETWORK, Verdict};
@@ -84,21 +84,23 @@ impl fmt::Display for FastPathMiss {
 
 pub(super) fn predict(
     fib: &Fib,
-    ingress: PortId,
+    ingress: InterfaceId,
     frame: &[u8],
     verdict: Verdict,
     parsed: &ParsedFrame,
 ) -> Result<FastPathMode, FastPathMiss> {
-    let port = fib.port(ingress);
-    if port.is_some_and(|port| port.policy_enforced) || destination_has_policy(fib, parsed) {
+    let interface = fib.interface(ingress);
+    if interface.is_some_and(|interface| interface.policy_enforced)
+        || destination_has_policy(fib, parsed)
+    {
         return Err(FastPathMiss::Policy);
     }
     let (Verdict::Send(egress), Some(packet)) = (verdict, &parsed.packet) else {
         return Err(FastPathMiss::NotForwarded);
     };
-    let from = |port: &Port| port.limits.from_pod;
-    let to = |port: &Port| port.limits.to_pod;
-    if port.is_some_and(from) || fib.port(egress).is_some_and(to) {
+    let from = |interface: &PodInterface| interface.limits.from_pod;
+    let to = |interface: &PodInterface| interface.limits.to_pod;
+    if interface.is_some_and(from) || fib.interface(egress).is_some_and(to) {
         return Err(FastPathMiss::RateLimited);
     }
     let inner = match &parsed.outer {
@@ -108,7 +110,7 @@ pub(super) fn predict(
     check_parsable(inner, packet)?;
     let (has_checksum, paths) = match &parsed.outer {
         Some(outer) => (outer.udp_checksum != 0, 1),
-        None if egress == PortId::UNDERLAY => {
+        None if egress == InterfaceId::UNDERLAY => {
             parsed.tunnel(fib).map_or((false, 1), |(tunnel, paths)| {
                 (tunnel.computes_udp_checksum(), paths)
             })
@@ -125,8 +127,9 @@ pub(super) fn predict(
 /// Returns whether the destination is a local pod that a network policy selects.
 fn destination_has_policy(fib: &Fib, parsed: &ParsedFrame) -> bool {
     let place = parsed.network.zip(parsed.packet.as_ref());
-    let port = place.and_then(|(network, packet)| fib.port(fib.local(network, packet.dst)?));
-    port.is_some_and(|port| port.policy_enforced)
+    let interface =
+        place.and_then(|(network, packet)| fib.interface(fib.local(network, packet.dst)?));
+    interface.is_some_and(|interface| interface.policy_enforced)
 }
 
 /// Returns the inner frame of a VXLAN packet. Fails if the outer IP header has options or the

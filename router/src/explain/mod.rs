@@ -7,7 +7,7 @@ mod fast_path;
 
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::{IpPacket, OuterHeaders, Tunnel, flow};
-use viaduct_fib::{Fib, NetworkId, NextHopState, PortId, select_path};
+use viaduct_fib::{Fib, InterfaceId, NetworkId, NextHopState, select_path};
 
 pub use self::fast_path::{FastPathMiss, FastPathMode};
 use crate::forward::{
@@ -42,13 +42,13 @@ pub struct ForwardingPrediction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EgressFrame {
     /// The ID of the egress interface.
-    pub port: PortId,
+    pub interface: InterfaceId,
     /// The complete Ethernet frame.
     pub frame: Vec<u8>,
 }
 
 /// Predicts how a frame that arrives on `ingress` would be forwarded. Has no side effects.
-pub fn explain(fib: &Fib, ingress: PortId, frame: &[u8]) -> ForwardingPrediction {
+pub fn explain(fib: &Fib, ingress: InterfaceId, frame: &[u8]) -> ForwardingPrediction {
     let mut chunk = vec![0; HEADROOM];
     chunk.extend_from_slice(frame);
     let mut state = WorkerState::default();
@@ -57,13 +57,15 @@ pub fn explain(fib: &Fib, ingress: PortId, frame: &[u8]) -> ForwardingPrediction
     let verdict = forward(fib, &mut state, &mut at, ingress, Tick(0));
     let (mut sent, mut icmp_error) = (Vec::new(), None);
     match verdict {
-        Verdict::Send(port) => sent.push(EgressFrame::new(port, &mut at)),
+        Verdict::Send(interface) => sent.push(EgressFrame::new(interface, &mut at)),
         Verdict::Exception(Exception::Fragment { network, mtu }) => {
             sent = fragments(fib, &mut state, &mut at, network, mtu);
         }
         Verdict::Exception(Exception::IcmpError { network, error, .. }) => {
-            if let Some(Verdict::Send(port)) = reply_with_icmp_error(fib, &mut at, network, error) {
-                icmp_error = Some(EgressFrame::new(port, &mut at));
+            if let Some(Verdict::Send(interface)) =
+                reply_with_icmp_error(fib, &mut at, network, error)
+            {
+                icmp_error = Some(EgressFrame::new(interface, &mut at));
             }
         }
         Verdict::Punt(_) | Verdict::Drop(_) => {}
@@ -80,9 +82,9 @@ pub fn explain(fib: &Fib, ingress: PortId, frame: &[u8]) -> ForwardingPrediction
 }
 
 impl EgressFrame {
-    fn new(port: PortId, frame: &mut Frame<'_>) -> Self {
+    fn new(interface: InterfaceId, frame: &mut Frame<'_>) -> Self {
         Self {
-            port,
+            interface,
             frame: frame.packet().to_vec(),
         }
     }
@@ -105,7 +107,7 @@ fn fragments(
         let len = fragments.write(index, whole.packet(), piece.packet_and_tailroom())?;
         piece.set_bounds(HEADROOM, len)?;
         match originate(fib, &mut piece, network) {
-            Verdict::Send(port) => Some(EgressFrame::new(port, &mut piece)),
+            Verdict::Send(interface) => Some(EgressFrame::new(interface, &mut piece)),
             _ => None,
         }
     });
@@ -121,8 +123,8 @@ struct ParsedFrame {
 }
 
 impl ParsedFrame {
-    fn parse(fib: &Fib, ingress: PortId, frame: &[u8]) -> Self {
-        let outer = (ingress == PortId::UNDERLAY).then(|| OuterHeaders::parse(frame).ok());
+    fn parse(fib: &Fib, ingress: InterfaceId, frame: &[u8]) -> Self {
+        let outer = (ingress == InterfaceId::UNDERLAY).then(|| OuterHeaders::parse(frame).ok());
         let outer = outer.flatten();
         let inner = match &outer {
             Some(outer) => frame.get(outer.inner_offset..),
@@ -130,7 +132,7 @@ impl ParsedFrame {
         };
         let network = match &outer {
             Some(outer) => fib.network_by_vni(outer.vni),
-            None => fib.port(ingress).map(|port| port.network),
+            None => fib.interface(ingress).map(|interface| interface.network),
         };
         let packet = inner.and_then(|frame| {
             let (kind, ip) = network_layer(frame)?;
@@ -147,7 +149,7 @@ impl ParsedFrame {
     fn route_mtu(&self, fib: &Fib) -> Option<u16> {
         let (network, packet) = (self.network?, self.packet.as_ref()?);
         match fib.local(network, packet.dst) {
-            Some(id) => Some(fib.port(id)?.mtu),
+            Some(id) => Some(fib.interface(id)?.mtu),
             None => Some(self.tunnel(fib)?.0.inner_mtu()),
         }
     }

@@ -5,7 +5,7 @@ use viaduct_encap::layout::ipv4::{self, HEADER_LEN as IPV4, VERSION_IHL};
 use viaduct_encap::layout::over_v4::{IP, PACKET as TUNNEL, UDP, VXLAN};
 use viaduct_encap::layout::{ethernet, udp};
 use viaduct_encap::{MIN_TUNNEL_PAYLOAD, checksum, is_valid_outer_checksum, patch_v4};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
 use super::key::{FlowCacheKey, read_at};
@@ -56,7 +56,7 @@ impl CacheEntry for FlowCacheEntry {
         decision: ForwardingDecision,
         packet: &[u8],
     ) -> Option<Self> {
-        let header_len = if decision.egress == PortId::UNDERLAY {
+        let header_len = if decision.egress == InterfaceId::UNDERLAY {
             TUNNEL
         } else {
             ETHERNET
@@ -104,7 +104,7 @@ impl CacheEntry for FlowCacheEntry {
         &self,
         frame: &mut Frame<'_>,
         checksums_finished: &mut u64,
-    ) -> Option<PortId> {
+    ) -> Option<InterfaceId> {
         let ip_at = if S::UNDERLAY { TUNNEL } else { ETHERNET };
         let packet = frame.packet();
         let ip = if S::UNDERLAY {
@@ -149,7 +149,7 @@ impl CacheEntry for FlowCacheEntry {
         {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
-        Some(PortId(self.egress))
+        Some(InterfaceId(self.egress))
     }
 }
 

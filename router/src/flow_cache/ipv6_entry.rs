@@ -3,7 +3,7 @@
 use viaduct_encap::ethernet::{HEADER_LEN as ETHERNET, IPV4, IPV6};
 use viaduct_encap::layout::{ipv4, ipv6, over_v4, over_v6, tcp, udp};
 use viaduct_encap::{IpPacket, checksum, is_valid_outer_checksum, patch_v6, write_checksum6};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
 use super::checksums;
@@ -46,8 +46,8 @@ impl CacheEntry for Ipv6FlowEntry {
         packet: &[u8],
     ) -> Option<Self> {
         let header_len = match decision.egress {
-            PortId::UNDERLAY if is_ipv6(packet) => over_v6::PACKET,
-            PortId::UNDERLAY => over_v4::PACKET,
+            InterfaceId::UNDERLAY if is_ipv6(packet) => over_v6::PACKET,
+            InterfaceId::UNDERLAY => over_v4::PACKET,
             _ => ETHERNET,
         };
         let (rewritten, ip) = packet.split_at_checked(header_len)?;
@@ -97,7 +97,7 @@ impl CacheEntry for Ipv6FlowEntry {
         &self,
         frame: &mut Frame<'_>,
         checksums_finished: &mut u64,
-    ) -> Option<PortId> {
+    ) -> Option<InterfaceId> {
         let packet = frame.packet();
         let (ip_at, end) = if !S::UNDERLAY {
             (ETHERNET, packet.len())
@@ -131,7 +131,7 @@ impl CacheEntry for Ipv6FlowEntry {
             *checksums_finished = checksums_finished.wrapping_add(1);
         }
         self.write_headers(packet, length)?;
-        Some(PortId(self.egress))
+        Some(InterfaceId(self.egress))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use viaduct_encap::ethernet::{HEADER_LEN as ETHERNET, IPV4, IPV6};
 use viaduct_encap::layout::{ethernet, ipv4, ipv6, over_v4, over_v6, udp};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
 use super::IngressSide;
@@ -37,7 +37,7 @@ impl Ipv6FlowKey {
     /// Extracts the key from a frame. Returns `None` if the frame is too short, has an IPv4 header
     /// with options or of a fragment, or is encapsulated in anything but UDP.
     #[inline(always)]
-    pub(crate) fn read<S: IngressSide>(frame: &[u8], ingress: PortId) -> Option<Self> {
+    pub(crate) fn read<S: IngressSide>(frame: &[u8], ingress: InterfaceId) -> Option<Self> {
         let (inner, [vxlan, source0, source1, outer]) = if S::UNDERLAY {
             read_outer(frame)?
         } else {

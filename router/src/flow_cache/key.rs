@@ -15,7 +15,7 @@
 use viaduct_encap::checksum;
 use viaduct_encap::ethernet::HEADER_LEN;
 use viaduct_encap::layout::{ethernet, ipv4, over_v4, tcp, udp};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
 use super::IngressSide;
@@ -61,7 +61,7 @@ impl FlowCacheKey {
     /// Extracts the flow cache key from a frame. Returns `None` if the frame is too short, or if it
     /// is encapsulated and its outer headers are not unfragmented UDP over IPv4.
     #[inline(always)]
-    pub(crate) fn read<S: IngressSide>(packet: &[u8], ingress: PortId) -> Option<Self> {
+    pub(crate) fn read<S: IngressSide>(packet: &[u8], ingress: InterfaceId) -> Option<Self> {
         if !S::UNDERLAY {
             return Some(Self::new(packet.first_chunk()?, 0, u64::from(ingress.0)));
         }

@@ -32,7 +32,7 @@ mod key;
 use std::hash::{BuildHasher, RandomState};
 use std::hint::black_box;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
 pub(crate) use self::entry::FlowCacheEntry;
@@ -118,7 +118,7 @@ struct CacheSet {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForwardingDecision {
     /// The ID of the egress interface.
-    pub(crate) egress: PortId,
+    pub(crate) egress: InterfaceId,
     /// The route's MTU.
     pub(crate) mtu: u16,
     /// Whether the sender may leave checksums partial. A memif client cannot.
@@ -149,7 +149,7 @@ pub(crate) trait CacheEntry: Copy + FromZeros {
         &self,
         frame: &mut Frame<'_>,
         checksums_finished: &mut u64,
-    ) -> Option<PortId>;
+    ) -> Option<InterfaceId>;
 }
 
 /// The capacity of the IPv4 cache, divided by that of the IPv6 cache.
@@ -219,9 +219,9 @@ impl FlowCache<FlowCacheEntry> {
         &self,
         lookup: FlowLookup,
         frame: &mut Frame<'_>,
-        ingress: PortId,
+        ingress: InterfaceId,
         checksums_finished: &mut u64,
-    ) -> Option<PortId> {
+    ) -> Option<InterfaceId> {
         let key = FlowCacheKey::read::<S>(frame.packet(), ingress)?;
         let entry = self.entries.get(lookup.index as usize)?;
         if !entry.matches(&key, self.stamp) {
@@ -235,7 +235,7 @@ impl FlowCache<FlowCacheEntry> {
     pub(crate) fn key<S: IngressSide>(
         &self,
         packet: &[u8],
-        ingress: PortId,
+        ingress: InterfaceId,
     ) -> Option<FlowCacheKey> {
         if self.sets.is_empty() {
             return None;
@@ -312,7 +312,7 @@ impl<E: CacheEntry> FlowCache<E> {
         key: &E::Key,
         frame: &mut Frame<'_>,
         checksums_finished: &mut u64,
-    ) -> Option<PortId> {
+    ) -> Option<InterfaceId> {
         let (set, tag) = self.set_and_tag(lookup);
         let entry = self.find(set, tag, key)?;
         entry.apply::<S>(frame, checksums_finished)

@@ -2,7 +2,7 @@
 //! allows, and those with a NAT (`router/bpf/workers/admission.h`).
 
 use viaduct_encap::{apply_nat, ethernet};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::parse::parse_ip;
 use super::route::finish_checksum;
@@ -105,7 +105,7 @@ impl<S: IngressSide> Pipeline<'_, S> {
     fn forward_reply(&mut self, frame: &mut Frame<'_>, prefetched: Prefetched) -> Option<Verdict> {
         let (addresses, ports) = nat_tuple(frame)?;
         match self.forward(frame, prefetched) {
-            Verdict::Send(PortId::UNDERLAY) => Some(DropReason::NotLocal.into()),
+            Verdict::Send(InterfaceId::UNDERLAY) => Some(DropReason::NotLocal.into()),
             verdict @ Verdict::Send(_) => {
                 let ip = frame.packet().get_mut(ethernet::HEADER_LEN..)?;
                 apply_nat(ip, &addresses, ports).map(|()| verdict)

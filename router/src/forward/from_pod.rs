@@ -1,7 +1,7 @@
 //! Forwarding stages for frames from a pod: parse, anti-spoofing, route.
 
 use viaduct_encap::{MacAddr, ethernet};
-use viaduct_fib::{Fib, Port, PortId};
+use viaduct_fib::{Fib, InterfaceId, PodInterface};
 
 use super::parse::{
     IpVersionMarker, V4, V6, is_vlan_tag, parse, pull_ethernet, strip_priority_tags,
@@ -17,14 +17,14 @@ pub(super) fn decide(
     fib: &Fib,
     state: &mut WorkerState,
     frame: &mut Frame<'_>,
-    ingress: PortId,
+    ingress: InterfaceId,
 ) -> StageResult<ForwardingDecision> {
-    let port = fib.port(ingress).ok_or(DropReason::UnknownPort)?;
+    let interface = fib.interface(ingress).ok_or(DropReason::UnknownPort)?;
     let header = pull_ethernet(frame)?;
-    if header.source != port.mac {
+    if header.source != interface.mac {
         return Err(DropReason::SpoofedMac.into());
     }
-    if header.destination != port.gateway_mac {
+    if header.destination != interface.gateway_mac {
         return Err(wrong_mac_reason(header.destination).into());
     }
     let ether_type = match header.ether_type {
@@ -32,8 +32,8 @@ pub(super) fn decide(
         kind => kind,
     };
     match ether_type {
-        ethernet::IPV4 => route_from_pod::<V4>(fib, state, frame, ingress, port),
-        ethernet::IPV6 => route_from_pod::<V6>(fib, state, frame, ingress, port),
+        ethernet::IPV4 => route_from_pod::<V4>(fib, state, frame, ingress, interface),
+        ethernet::IPV6 => route_from_pod::<V6>(fib, state, frame, ingress, interface),
         _ => Err(DropReason::NotIp.into()),
     }
 }
@@ -43,12 +43,12 @@ fn route_from_pod<V: IpVersionMarker>(
     fib: &Fib,
     state: &mut WorkerState,
     frame: &mut Frame<'_>,
-    ingress: PortId,
-    port: &Port,
+    ingress: InterfaceId,
+    interface: &PodInterface,
 ) -> StageResult<ForwardingDecision> {
-    let inner = parse::<V>(frame, port.network)?;
+    let inner = parse::<V>(frame, interface.network)?;
     // Anti-spoofing: the source must be one of the pod's own addresses.
-    if fib.local(port.network, inner.ip.src) != Some(ingress) {
+    if fib.local(interface.network, inner.ip.src) != Some(ingress) {
         return Err(DropReason::SpoofedSource.into());
     }
     let egress = route(fib, &inner, state.is_admitted)?;

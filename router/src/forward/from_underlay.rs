@@ -59,13 +59,13 @@ fn deliver<V: IpVersionMarker>(
     let Some(egress) = fib.local(network_id, inner.ip.dst) else {
         return Err(miss(network_id, DropReason::NotLocal));
     };
-    let port = fib.port(egress).ok_or(DropReason::UnknownPort)?;
-    if port.policy_enforced && !state.is_admitted {
+    let interface = fib.interface(egress).ok_or(DropReason::UnknownPort)?;
+    if interface.policy_enforced && !state.is_admitted {
         return Err(miss(network_id, DropReason::NotLocal));
     }
     ecn::decapsulate(outer.tos, inner.ip.tos, frame.packet())
         .map_err(|_| DropReason::CongestionMarked)?;
-    transmit(state, frame, &inner, &EgressPath::Local(egress, port))
+    transmit(state, frame, &inner, &EgressPath::Local(egress, interface))
 }
 
 /// Checks that the inner source address belongs to a prefix of the sending node.

@@ -23,7 +23,7 @@ use std::convert::identity;
 use std::marker::PhantomData;
 
 use viaduct_encap::icmp::IcmpError;
-use viaduct_fib::{Fib, NetworkId, PortId};
+use viaduct_fib::{Fib, InterfaceId, NetworkId};
 
 pub(crate) use self::admitted::{Admission, HEADER_LEN as ADMISSION_HEADER_LEN};
 pub(crate) use self::originate::prepare_punt;
@@ -77,7 +77,7 @@ impl WorkerState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The packet must be transmitted on the given interface.
-    Send(PortId),
+    Send(InterfaceId),
     /// The packet must be passed to the kernel, for the given reason. The frame's data starts at
     /// the packet's IP header, and the IP packet is unchanged.
     Punt(DropReason),
@@ -129,10 +129,10 @@ pub fn forward(
     fib: &Fib,
     state: &mut WorkerState,
     frame: &mut Frame<'_>,
-    ingress: PortId,
+    ingress: InterfaceId,
     tick: Tick,
 ) -> Verdict {
-    if ingress == PortId::UNDERLAY {
+    if ingress == InterfaceId::UNDERLAY {
         forward_one(&mut underlay_pipeline(fib, state, tick), frame)
     } else {
         forward_one(&mut pod_pipeline(fib, state, ingress, tick), frame)
@@ -149,7 +149,7 @@ fn forward_one<S: IngressSide>(pipeline: &mut Pipeline<'_, S>, frame: &mut Frame
 pub struct Pipeline<'a, S> {
     fib: &'a Fib,
     state: &'a mut WorkerState,
-    ingress: PortId,
+    ingress: InterfaceId,
     tick: Tick,
     _side: PhantomData<S>,
 }
@@ -158,7 +158,7 @@ pub struct Pipeline<'a, S> {
 pub fn pod_pipeline<'a>(
     fib: &'a Fib,
     state: &'a mut WorkerState,
-    ingress: PortId,
+    ingress: InterfaceId,
     tick: Tick,
 ) -> Pipeline<'a, FromPod> {
     Pipeline::new(fib, state, ingress, tick)
@@ -170,7 +170,7 @@ pub fn underlay_pipeline<'a>(
     state: &'a mut WorkerState,
     tick: Tick,
 ) -> Pipeline<'a, FromUnderlay> {
-    Pipeline::new(fib, state, PortId::UNDERLAY, tick)
+    Pipeline::new(fib, state, InterfaceId::UNDERLAY, tick)
 }
 
 impl<'a, S: IngressSide> Pipeline<'a, S> {
@@ -178,7 +178,7 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
     pub(crate) fn new(
         fib: &'a Fib,
         state: &'a mut WorkerState,
-        ingress: PortId,
+        ingress: InterfaceId,
         tick: Tick,
     ) -> Self {
         state.flows.set_epoch(fib.epoch());
@@ -276,7 +276,7 @@ impl<'a, S: IngressSide> Pipeline<'a, S> {
             from_pod::decide(self.fib, state, frame, self.ingress)
         }?;
         let packet = frame.packet();
-        state.has_ipv6_tunnel |= decision.egress == PortId::UNDERLAY && is_ipv6(packet);
+        state.has_ipv6_tunnel |= decision.egress == InterfaceId::UNDERLAY && is_ipv6(packet);
         if let Some(key) = key {
             state.flows.learn::<S>(lookup, key, decision, packet);
         }

@@ -21,7 +21,7 @@ pub fn originate(fib: &Fib, frame: &mut Frame<'_>, network: NetworkId) -> Verdic
         write_link_headers(frame, &inner, &egress)
     });
     match result {
-        Ok(port) => Verdict::Send(port),
+        Ok(interface) => Verdict::Send(interface),
         Err(verdict) => verdict,
     }
 }

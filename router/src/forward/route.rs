@@ -3,7 +3,7 @@
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::icmp::IcmpError;
 use viaduct_encap::{IpPacket, MacAddr, Tunnel, decrement_hop_limit, flow};
-use viaduct_fib::{Fib, NetworkId, NextHopState, Port, PortId, select_path};
+use viaduct_fib::{Fib, InterfaceId, NetworkId, NextHopState, PodInterface, select_path};
 
 use super::parse::InnerPacket;
 use super::{DEFAULT_NETWORK, Exception, StageResult, Verdict, WorkerState};
@@ -13,7 +13,7 @@ use crate::frame::Frame;
 
 /// The result of a route lookup: a local pod or a tunnel to another node.
 pub(super) enum EgressPath<'a> {
-    Local(PortId, &'a Port),
+    Local(InterfaceId, &'a PodInterface),
     Tunnel(&'a Tunnel),
 }
 
@@ -26,11 +26,11 @@ pub(super) fn route<'a>(
     is_admitted: bool,
 ) -> StageResult<EgressPath<'a>> {
     if let Some(id) = fib.local(inner.network, inner.ip.dst) {
-        let port = fib.port(id).ok_or(DropReason::UnknownPort)?;
-        if port.policy_enforced && !is_admitted {
+        let interface = fib.interface(id).ok_or(DropReason::UnknownPort)?;
+        if interface.policy_enforced && !is_admitted {
             return Err(miss(inner.network, DropReason::NoRoute));
         }
-        return Ok(EgressPath::Local(id, port));
+        return Ok(EgressPath::Local(id, interface));
     }
     let next_hop = fib
         .remote(inner.network, inner.ip.dst)
@@ -68,7 +68,7 @@ pub(super) fn transmit(
     path: &EgressPath<'_>,
 ) -> StageResult<ForwardingDecision> {
     let mtu = match path {
-        EgressPath::Local(_, port) => port.mtu,
+        EgressPath::Local(_, interface) => interface.mtu,
         EgressPath::Tunnel(tunnel) => tunnel.inner_mtu(),
     };
     // Like the kernel, check the TTL before the MTU.
@@ -130,15 +130,20 @@ pub(super) fn write_link_headers(
     frame: &mut Frame<'_>,
     inner: &InnerPacket,
     path: &EgressPath<'_>,
-) -> StageResult<PortId> {
+) -> StageResult<InterfaceId> {
     match *path {
-        EgressPath::Local(id, port) => {
-            push_ethernet(frame, port.mac, port.gateway_mac, inner.ether_type)?;
+        EgressPath::Local(id, interface) => {
+            push_ethernet(
+                frame,
+                interface.mac,
+                interface.gateway_mac,
+                inner.ether_type,
+            )?;
             Ok(id)
         }
         EgressPath::Tunnel(tunnel) => {
             encapsulate(frame, inner, tunnel)?;
-            Ok(PortId::UNDERLAY)
+            Ok(InterfaceId::UNDERLAY)
         }
     }
 }

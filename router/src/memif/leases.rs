@@ -13,11 +13,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use viaduct_encap::layout::over_v4;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
 use super::flow_id::{FlowId, PlainPacket, steady_ipv4};
-use super::port::MemifPort;
+use super::port::MemifEndpoint;
 use crate::bpf::{LeaseProgram, LeaseRequest};
 use crate::flow_cache::{
     CacheEntry, FlowCacheEntry, FlowCacheKey, ForwardingDecision, IngressSide, WAYS, first_match,
@@ -95,7 +95,7 @@ struct Set {
 /// The destination of a shortcut.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Egress {
-    pub(crate) port: PortId,
+    pub(crate) interface: InterfaceId,
     /// The index of the worker's ring to that port's client, or [`Self::NO_RING`].
     pub(crate) ring: u8,
 }
@@ -116,7 +116,7 @@ pub(crate) struct Grant {
 #[derive(Debug)]
 pub(crate) struct Leases {
     program: Arc<LeaseProgram>,
-    port: PortId,
+    interface: InterfaceId,
     ifindex: u32,
     sets: Box<[Set]>,
     slots: Box<[Lease]>,
@@ -164,11 +164,11 @@ impl Leases {
         slots.checked_ilog2().map_or(0, |it| 1 << it)
     }
 
-    pub(super) fn new(program: Arc<LeaseProgram>, pod: &MemifPort, slots: u16) -> Self {
+    pub(super) fn new(program: Arc<LeaseProgram>, pod: &MemifEndpoint, slots: u16) -> Self {
         let random = RandomState::new();
         Self {
             program,
-            port: pod.port,
+            interface: pod.interface,
             ifindex: pod.ifindex,
             sets: sys::zeroed_on_demand(usize::from(slots) / SLOTS_PER_SET),
             slots: sys::zeroed_on_demand(slots.into()),
@@ -253,16 +253,16 @@ impl Leases {
         frame: &mut Frame<'_>,
     ) -> Option<Egress> {
         let (lease, packet) = (self.slots.get_mut(usize::from(slot))?, &*frame.packet());
-        let key = FlowCacheKey::read::<S>(packet, self.port)?;
+        let key = FlowCacheKey::read::<S>(packet, self.interface)?;
         if !lease.shortcut.matches(&key, self.stamp) || lease.has_expired(self.now) {
             return None;
         }
         let (len, _) =
             steady_ipv4(inner_frame::<S>(packet)?.0).filter(|it| lease.covers_ack(it.1))?;
-        let port = lease.shortcut.apply::<S>(frame, &mut 0)?;
+        let interface = lease.shortcut.apply::<S>(frame, &mut 0)?;
         lease.count(len);
         Some(Egress {
-            port,
+            interface,
             ring: lease.ring,
         })
     }
@@ -271,7 +271,7 @@ impl Leases {
     pub(crate) fn learn_shortcut<S: IngressSide>(
         &mut self,
         grant: &Grant,
-        egress: PortId,
+        egress: InterfaceId,
         rewritten: &[u8],
         ring: impl FnOnce() -> u8,
     ) -> Option<()> {
@@ -295,7 +295,7 @@ impl Leases {
         let (hash, key) = match packet.flow.addresses {
             [0, ..] => (
                 self.hash_ipv4::<S>(bytes)?,
-                FlowCacheKey::read::<S>(bytes, self.port),
+                FlowCacheKey::read::<S>(bytes, self.interface),
             ),
             _ => ((packet.flow.hash(self.seeds) >> 32) as u32, None),
         };
@@ -393,7 +393,7 @@ impl Leases {
             ifindex: self.ifindex,
             vni,
             ports: lease.flow.ports(),
-            port_id: self.port.0.into(),
+            interface_id: self.interface.0.into(),
             protocol: protocol.into(),
             len: len.into(),
             ack: lease.ack,

@@ -16,7 +16,7 @@ use super::flow_id::PlainPacket;
 use super::interrupt::Interrupter;
 use super::leases::Leases;
 use super::neighbour;
-use super::port::PortState;
+use super::port::EndpointState;
 use super::ring::Ring;
 use crate::drop_reason::DropReason;
 use crate::flow_cache::UDP;
@@ -87,7 +87,7 @@ impl MemifLink {
 /// The rings from the client, and a queue of the ordinary path.
 #[derive(Debug)]
 pub(crate) struct MemifReceiver {
-    pub(crate) port: Arc<PortState>,
+    pub(crate) interface: Arc<EndpointState>,
     pub(super) connection: Arc<Connection>,
     pub(crate) rings: Vec<Ring>,
     pub(crate) leases: Leases,
@@ -99,7 +99,7 @@ pub(crate) struct MemifReceiver {
 
 impl MemifReceiver {
     pub(crate) fn is_closed(&self) -> bool {
-        self.connection.is_closed.load(Relaxed) || self.port.is_removed.load(Relaxed)
+        self.connection.is_closed.load(Relaxed) || self.interface.is_removed.load(Relaxed)
     }
 
     /// Looks for new packets, and returns whether any wait.
@@ -126,20 +126,20 @@ impl MemifReceiver {
     /// Gives a frame the MACs of the pod's veth.
     #[inline]
     pub(crate) fn set_macs(&self, frame: &mut [u8]) {
-        if !self.port.is_underlay()
+        if !self.interface.is_underlay()
             && let Some(([destination, source], _)) =
                 frame.get_mut(..12).map(<[u8]>::as_chunks_mut::<6>)
         {
-            *source = self.port.config.mac.0;
+            *source = self.interface.config.mac.0;
             if destination[0] & 1 == 0 {
-                *destination = self.port.config.gateway_mac.0;
+                *destination = self.interface.config.gateway_mac.0;
             }
         }
     }
 
     /// Sends a frame by the ordinary path. Returns false if that fails.
     pub(crate) fn send_ordinary(&self, frame: &[u8]) -> bool {
-        self.port.rx_ordinary.fetch_add(1, Relaxed);
+        self.interface.rx_ordinary.fetch_add(1, Relaxed);
         // The fast path leaves padded frames to the kernel.
         let unpadded =
             PlainPacket::parse(frame, 0).and_then(|it| frame.get(..usize::from(it.len) + 14));
@@ -150,7 +150,7 @@ impl MemifReceiver {
 /// The rings to the client.
 #[derive(Debug)]
 pub(crate) struct MemifSender {
-    pub(crate) port: Arc<PortState>,
+    pub(crate) interface: Arc<EndpointState>,
     pub(super) connection: Arc<Connection>,
     pub(super) rings: Vec<(Ring, OwnedFd)>,
     /// The worker that sends for this one, if this one has no ring.
@@ -164,16 +164,16 @@ impl MemifSender {
     /// the others. A pod's packet `needs_veth` under a bandwidth limit, or behind a fragment.
     #[inline]
     pub(crate) fn accepts(&self, frame: &[u8], needs_veth: bool) -> bool {
-        if self.port.is_underlay() {
+        if self.interface.is_underlay() {
             return true;
         }
         // The port ID may belong to another pod already.
-        frame.first_chunk() == Some(&self.port.config.mac.0)
+        frame.first_chunk() == Some(&self.interface.config.mac.0)
             && match PlainPacket::parse(frame, 0) {
                 Some(PlainPacket { flow, .. }) => {
                     !needs_veth
                         && self
-                            .port
+                            .interface
                             .has_port(flow.protocol_and_vni().0 == UDP, flow.ports()[1])
                 }
                 None => neighbour::is_reply(frame),
@@ -192,7 +192,7 @@ impl MemifSender {
     #[inline]
     pub(crate) fn client_mac(&self) -> Option<[u8; 6]> {
         let [mac @ .., _, _] = self.connection.client_mac.load(Relaxed).to_ne_bytes();
-        (!self.port.is_underlay()).then_some(mac)
+        (!self.interface.is_underlay()).then_some(mac)
     }
 
     #[inline(always)]
@@ -224,7 +224,7 @@ impl MemifSender {
         if self.queued == 0 {
             return;
         }
-        self.port
+        self.interface
             .tx_packets
             .fetch_add(std::mem::take(&mut self.queued), Relaxed);
         for (ring, interrupt) in &mut self.rings {

@@ -32,7 +32,7 @@ pub(crate) use self::leases::{Egress, Leases};
 pub(crate) use self::link::{LinkInbox, MemifLink, MemifReceiver, MemifSender};
 pub use self::message::Message;
 pub(crate) use self::neighbour::answer_neighbour_request;
-pub use self::port::{MemifPort, MemifStatus};
+pub use self::port::{MemifEndpoint, MemifStatus};
 pub(crate) use self::ring::Ring;
 pub(crate) use self::server::MemifServer;
 pub use self::server::SOCKET_NAME;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use viaduct_encap::checksum;
 
-use super::port::MemifPort;
+use super::port::MemifEndpoint;
 use crate::frame::Frame;
 
 /// The EtherType, and the fixed part of a request for an IPv4 address.
@@ -17,7 +17,7 @@ const ADVERTISEMENT: u8 = 136;
 const ADVERTISEMENT_FLAGS: u8 = 0xe0;
 
 /// Turns a request into its reply. Returns `None` and leaves any other frame unchanged.
-pub(crate) fn answer_neighbour_request(frame: &mut Frame<'_>, pod: &MemifPort) -> Option<()> {
+pub(crate) fn answer_neighbour_request(frame: &mut Frame<'_>, pod: &MemifEndpoint) -> Option<()> {
     let (len, mac) = (frame.len(), pod.gateway_mac.0);
     let is_ndp = is_ndp(frame.packet(), SOLICITATION);
     let bytes = frame.packet_and_tailroom().first_chunk_mut::<86>()?;

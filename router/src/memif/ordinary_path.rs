@@ -12,7 +12,7 @@ use std::sync::Arc;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
 
-use super::port::{MemifPort, PortState};
+use super::port::{EndpointState, MemifEndpoint};
 use crate::bpf::{MapGauge, load_memif_steering};
 use crate::clsact::{self, TcDirection, TcFilter};
 use crate::netlink::link;
@@ -24,7 +24,7 @@ const FILTER_OWNER: &str = "memif";
 const QUEUE_LEN: u32 = 4096;
 
 /// Returns the index of the pod's end of its veth.
-pub(super) fn find_interface(pod: &MemifPort) -> io::Result<u32> {
+pub(super) fn find_interface(pod: &MemifEndpoint) -> io::Result<u32> {
     let links = getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
     let found = links
         .filter(|it| it.addr() == Some(pod.mac.0))
@@ -41,7 +41,7 @@ pub(super) struct OrdinaryPath {
 impl OrdinaryPath {
     /// Creates the device, and returns its queues.
     pub(super) fn open(
-        port: &PortState,
+        endpoint: &EndpointState,
         interface: u32,
         queues: usize,
     ) -> io::Result<(Self, Vec<File>)> {
@@ -58,8 +58,9 @@ impl OrdinaryPath {
         };
         let queues = (0..queues).map(open).collect::<io::Result<_>>()?;
         let tap = if_nametoindex(TAP_NAME)?;
-        let (bits, host_ifindex) = (&port.port_bits, port.config.ifindex);
-        let loaded = load_memif_steering(tap, interface, port.is_underlay(), bits, host_ifindex);
+        let (bits, host_ifindex) = (&endpoint.port_bits, endpoint.config.ifindex);
+        let loaded =
+            load_memif_steering(tap, interface, endpoint.is_underlay(), bits, host_ifindex);
         let (program, gauge) = loaded.map_err(io::Error::other)?;
         clsact::attach_to_owned_device(tap, program.as_fd())?;
         link::set_tx_queue_len(tap, QUEUE_LEN)?;
@@ -74,7 +75,7 @@ impl OrdinaryPath {
             )
         };
         let path = Self {
-            filter: (!port.is_underlay()).then(attach).transpose()?,
+            filter: (!endpoint.is_underlay()).then(attach).transpose()?,
             _gauge: gauge,
         };
         Ok((path, queues))

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use viaduct_encap::MacAddr;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 /// A pod interface that has a memif port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemifPort {
+pub struct MemifEndpoint {
     /// The interface's ID.
-    pub port: PortId,
+    pub interface: InterfaceId,
     /// The index of the veth's host end.
     pub ifindex: u32,
     /// The pod's network namespace.
@@ -65,8 +65,8 @@ pub struct MemifStatus {
 
 /// A port's state, which its thread shares with the workers and the control plane.
 #[derive(Debug)]
-pub(crate) struct PortState {
-    pub(crate) config: MemifPort,
+pub(crate) struct EndpointState {
+    pub(crate) config: MemifEndpoint,
     /// One bit for each TCP port, and then for each UDP port.
     pub(super) port_bits: Vec<u8>,
     pub(super) is_removed: AtomicBool,
@@ -80,8 +80,8 @@ pub(crate) struct PortState {
     status: Mutex<MemifStatus>,
 }
 
-impl PortState {
-    pub(super) fn new(config: MemifPort) -> Self {
+impl EndpointState {
+    pub(super) fn new(config: MemifEndpoint) -> Self {
         let mut port_bits = vec![0; 2 * 8192];
         for (bits, ranges) in port_bits.chunks_mut(8192).zip([&config.tcp, &config.udp]) {
             for port in ranges.iter().cloned().flatten() {
@@ -104,7 +104,7 @@ impl PortState {
     /// Returns whether the port stands in for the NIC, as in benchmarks.
     #[inline]
     pub(crate) fn is_underlay(&self) -> bool {
-        self.config.port == PortId::UNDERLAY
+        self.config.interface == InterfaceId::UNDERLAY
     }
 
     #[inline]

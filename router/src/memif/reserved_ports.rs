@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, openat};
 
-use super::port::MemifPort;
+use super::port::MemifEndpoint;
 use crate::sys;
 
 const RESERVED: &str = "sys/net/ipv4/ip_local_reserved_ports";
@@ -20,7 +20,7 @@ const MIN_EPHEMERAL_PORTS: usize = 1024;
 pub(super) struct ReservedPorts(BTreeSet<u16>);
 
 impl ReservedPorts {
-    pub(super) fn reserve(pod: &MemifPort) -> io::Result<Self> {
+    pub(super) fn reserve(pod: &MemifEndpoint) -> io::Result<Self> {
         let before = read(RESERVED)?;
         let free = &read(EPHEMERAL)? - &before;
         let wanted: BTreeSet<_> = pod.tcp.iter().chain(&pod.udp).cloned().flatten().collect();

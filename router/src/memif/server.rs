@@ -17,7 +17,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::stat;
 use socket2::{Domain, SockAddr, Socket, Type};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::budget::Budget;
 use super::handshake::{Disconnect, HELLO, Handshake};
@@ -26,7 +26,7 @@ use super::leases::Leases;
 use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender};
 use super::message::Message;
 use super::ordinary_path::{self, OrdinaryPath};
-use super::port::{MemifPort, MemifStatus, PortState};
+use super::port::{EndpointState, MemifEndpoint, MemifStatus};
 use super::reserved_ports::ReservedPorts;
 use crate::bpf::LeaseProgram;
 use crate::netns::on_temporary_thread;
@@ -49,12 +49,12 @@ struct Node {
 }
 
 /// Stops a port's thread when it is dropped.
-struct PortHandle {
-    state: Arc<PortState>,
+struct InterfaceHandle {
+    state: Arc<EndpointState>,
     stop: Option<Arc<OwnedFd>>,
 }
 
-impl Drop for PortHandle {
+impl Drop for InterfaceHandle {
     fn drop(&mut self) {
         self.state.is_removed.store(true, Relaxed);
         let _ = self
@@ -67,7 +67,7 @@ impl Drop for PortHandle {
 /// A node's memif ports.
 pub(crate) struct MemifServer {
     node: Arc<Node>,
-    ports: BTreeMap<PortId, PortHandle>,
+    interfaces: BTreeMap<InterfaceId, InterfaceHandle>,
 }
 
 impl MemifServer {
@@ -82,36 +82,36 @@ impl MemifServer {
                 inboxes,
                 programs,
             }),
-            ports: BTreeMap::new(),
+            interfaces: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn set_ports(&mut self, wanted: Vec<MemifPort>) {
-        self.ports.retain(|_, it| {
+    pub(crate) fn set_interfaces(&mut self, wanted: Vec<MemifEndpoint>) {
+        self.interfaces.retain(|_, it| {
             let is_wanted = wanted.contains(&it.state.config);
             it.state.is_withdrawn.store(!is_wanted, Relaxed);
             it.stop.is_some() && is_wanted
         });
         for config in wanted {
-            self.ports.entry(config.port).or_insert_with(|| {
-                let state = Arc::new(PortState::new(config));
-                let stop = PortThread::spawn(&self.node, &state);
+            self.interfaces.entry(config.interface).or_insert_with(|| {
+                let state = Arc::new(EndpointState::new(config));
+                let stop = InterfaceThread::spawn(&self.node, &state);
                 let stop = stop
                     .map_err(|e| state.lock().error = Some(e.to_string()))
                     .ok();
-                PortHandle { state, stop }
+                InterfaceHandle { state, stop }
             });
         }
     }
 
-    pub(crate) fn status(&self, port: PortId) -> Option<MemifStatus> {
-        self.ports.get(&port).map(|it| it.state.status())
+    pub(crate) fn status(&self, interface: InterfaceId) -> Option<MemifStatus> {
+        self.interfaces.get(&interface).map(|it| it.state.status())
     }
 }
 
-struct PortThread {
+struct InterfaceThread {
     node: Arc<Node>,
-    port: Arc<PortState>,
+    interface: Arc<EndpointState>,
     stop: Arc<OwnedFd>,
 }
 
@@ -150,13 +150,13 @@ impl Drop for Watched<'_> {
     }
 }
 
-impl PortThread {
+impl InterfaceThread {
     /// Returns the eventfd that stops the thread.
-    fn spawn(node: &Arc<Node>, port: &Arc<PortState>) -> io::Result<Arc<OwnedFd>> {
+    fn spawn(node: &Arc<Node>, interface: &Arc<EndpointState>) -> io::Result<Arc<OwnedFd>> {
         let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);
         let this = Self {
             node: Arc::clone(node),
-            port: Arc::clone(port),
+            interface: Arc::clone(interface),
             stop: Arc::clone(&stop),
         };
         thread::Builder::new()
@@ -170,11 +170,11 @@ impl PortThread {
             let Err(error) = on_temporary_thread(|| self.accept_clients(&self.listen()?)) else {
                 return;
             };
-            self.port.lock().listening = false;
+            self.interface.lock().listening = false;
             // The port's previous thread may still be closing its socket.
             if attempt > 4 || error.kind() != ErrorKind::AddrInUse {
-                let namespace = self.port.config.namespace.display();
-                self.port.lock().error = Some(format!(
+                let namespace = self.interface.config.namespace.display();
+                self.interface.lock().error = Some(format!(
                     "cannot serve @{SOCKET_NAME} in {namespace}: {error}"
                 ));
             }
@@ -199,14 +199,14 @@ impl PortThread {
             .collect();
         let timeout = timeout.try_into().ok();
         let _ = rustix::io::retry_on_intr(|| poll(&mut files, timeout.as_ref()));
-        if self.port.is_removed.load(Relaxed) {
+        if self.interface.is_removed.load(Relaxed) {
             return Err(Disconnect::new("closed", "the agent has closed the port"));
         }
         Ok(std::array::from_fn(|at| !files[at].revents().is_empty()))
     }
 
     fn listen(&self) -> io::Result<Listener> {
-        let pod = &self.port.config;
+        let pod = &self.interface.config;
         let programs = self.node.programs.clone().map_err(io::Error::other)?;
         setns(File::open(&pod.namespace)?, CloneFlags::CLONE_NEWNET)?;
         let interface = ordinary_path::find_interface(pod)?;
@@ -220,8 +220,8 @@ impl PortThread {
             .into();
         let reserved =
             ReservedPorts::reserve(pod).map_err(failed("set net.ipv4.ip_local_reserved_ports"))?;
-        self.port.lock().error = None;
-        self.port.lock().listening = true;
+        self.interface.lock().error = None;
+        self.interface.lock().listening = true;
         Ok(Listener {
             socket,
             interface,
@@ -234,7 +234,7 @@ impl PortThread {
     /// Fails once the namespace has lost its name, because the port would keep it alive.
     fn check_namespace(&self) -> io::Result<()> {
         let (named, own) = (
-            stat(&self.port.config.namespace)?,
+            stat(&self.interface.config.namespace)?,
             stat("/proc/thread-self/ns/net")?,
         );
         let is_same = (named.st_dev, named.st_ino) == (own.st_dev, own.st_ino);
@@ -248,14 +248,14 @@ impl PortThread {
                 continue;
             }
             let (client, _) = listener.socket.accept()?;
-            if self.port.is_underlay()
+            if self.interface.is_underlay()
                 && !rustix::net::sockopt::socket_peercred(&client)?
                     .uid
                     .is_root()
             {
                 continue;
             }
-            let mut handshake = Handshake::new(&self.node.budget, &self.port.config.namespace);
+            let mut handshake = Handshake::new(&self.node.budget, &self.interface.config.namespace);
             let end = match self.shake_hands(&client, &mut handshake) {
                 Ok(()) => self.serve(listener, &client, &mut handshake),
                 Err(end) => end,
@@ -263,14 +263,14 @@ impl PortThread {
             self.disconnect(client, end);
         }
         // The port's next thread waits for the socket, so it reserves its ports after this.
-        if self.port.is_withdrawn.load(Relaxed) {
+        if self.interface.is_withdrawn.load(Relaxed) {
             listener.reserved.release()?;
         }
         Ok(())
     }
 
     fn disconnect(&self, client: Socket, Disconnect(label, text): Disconnect) {
-        let mut status = self.port.lock();
+        let mut status = self.interface.lock();
         *status.disconnects.entry(label).or_default() += 1;
         status.last_disconnect = Some(text.clone());
         drop(status);
@@ -314,7 +314,7 @@ impl PortThread {
             client_mac: 0.into(),
             interrupter: Arc::clone(&listener.interrupter),
         });
-        connection.set_client_mac(self.port.config.mac.0);
+        connection.set_client_mac(self.interface.config.mac.0);
         let (owner, returned) = bounded(self.node.inboxes.len());
         let ended = match self.start_links(listener, handshake, &connection, &owner) {
             Ok(_steering) => self.supervise(listener, client, &connection),
@@ -324,7 +324,7 @@ impl PortThread {
         self.node.inboxes.iter().for_each(|it| it.sleeper.wake());
         drop(owner);
         returned.into_iter().for_each(drop);
-        let mut status = self.port.lock();
+        let mut status = self.interface.lock();
         (
             status.client,
             status.region_bytes,
@@ -350,18 +350,18 @@ impl PortThread {
         connection: &Arc<Connection>,
         owner: &Sender<MemifLink>,
     ) -> io::Result<(OrdinaryPath, Vec<Watched<'_>>)> {
-        let (pod, workers) = (&self.port.config, self.node.inboxes.len());
-        let worker_of = |ring| (usize::from(pod.port.0) + ring) % workers;
+        let (pod, workers) = (&self.interface.config, self.node.inboxes.len());
+        let worker_of = |ring| (usize::from(pod.interface.0) + ring) % workers;
         let [rx_workers, tx_workers]: [Vec<_>; 2] = [&handshake.from_client, &handshake.to_client]
             .map(|it| (0..it.len()).map(worker_of).collect());
         let senders = tx_workers.len().min(workers);
-        let (path, taps) = OrdinaryPath::open(&self.port, listener.interface, senders)?;
+        let (path, taps) = OrdinaryPath::open(&self.interface, listener.interface, senders)?;
         let taps: Vec<_> = taps.into_iter().map(Arc::new).collect();
         let receivers = rx_workers.len().min(workers);
         let slots = handshake.reserve_leases(receivers);
         let new_link = |rank| MemifLink {
             receiver: Box::new(MemifReceiver {
-                port: Arc::clone(&self.port),
+                interface: Arc::clone(&self.interface),
                 connection: Arc::clone(connection),
                 rings: Vec::new(),
                 leases: Leases::new(
@@ -374,7 +374,7 @@ impl PortThread {
                 owner: owner.clone(),
             }),
             sender: Box::new(MemifSender {
-                port: Arc::clone(&self.port),
+                interface: Arc::clone(&self.interface),
                 connection: Arc::clone(connection),
                 rings: Vec::new(),
                 delegate: (rank >= senders).then(|| worker_of(rank % senders)),
@@ -408,11 +408,11 @@ impl PortThread {
             watched.push(Watched::new(
                 inbox(rank),
                 tap,
-                pod.port.0.into(),
+                pod.interface.0.into(),
                 EventFlags::empty(),
             )?);
         }
-        let mut status = self.port.lock();
+        let mut status = self.interface.lock();
         (status.client, status.region_bytes) = (handshake.client.take(), handshake.region_bytes);
         (status.rx_workers, status.tx_workers) = (rx_workers, tx_workers);
         Ok((path, watched))
@@ -428,7 +428,7 @@ impl PortThread {
         Message::Connected
             .send(client, None)
             .map_err(|e| socket_error(&e))?;
-        let earlier_drops = self.port.lock().tap_drops;
+        let earlier_drops = self.interface.lock().tap_drops;
         loop {
             let [has_ended, has_rival] = self.wait([client, &listener.socket], CHECK_INTERVAL)?;
             self.check_namespace()
@@ -436,7 +436,7 @@ impl PortThread {
             let drops = ordinary_path::queue_drops();
             let drops =
                 drops.ok_or_else(|| Disconnect::new("set-up-failed", "the TAP device is gone"))?;
-            self.port.lock().tap_drops = earlier_drops + drops;
+            self.interface.lock().tap_drops = earlier_drops + drops;
             if connection.is_closed.load(Relaxed) {
                 return Err(Disconnect::new("bad-ring", "a ring's head is out of range"));
             }

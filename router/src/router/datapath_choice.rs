@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::layout::{ipv4, ipv6};
 use viaduct_encap::{IpPacket, OuterHeaders};
-use viaduct_fib::{Fib, PortId};
+use viaduct_fib::{Fib, InterfaceId};
 
 use super::attached::{AttachedInterface, PodAttachment};
 use super::{Router, WorkerLiveness};
@@ -103,7 +103,7 @@ impl Router {
     pub fn predict_datapath(
         &self,
         fib: &Fib,
-        ingress: PortId,
+        ingress: InterfaceId,
         frame: &[u8],
         explained: &ForwardingPrediction,
     ) -> DatapathChoice {
@@ -120,7 +120,7 @@ impl Router {
         };
         match choice {
             Some(tier) => tier,
-            None if self.attached(PortId::UNDERLAY).is_none() => {
+            None if self.attached(InterfaceId::UNDERLAY).is_none() => {
                 DatapathChoice::Kernel(FallbackReason::NoUnderlay)
             }
             None if frame.len() > upcall::max_frame_len() as usize => {
@@ -155,7 +155,7 @@ impl Router {
         };
         let to_pod = self.attached(egress).filter(|it| it.pod.is_some());
         if let (Some(pod), Some(packet)) = (&from.pod, &explained.packet)
-            && egress == PortId::UNDERLAY
+            && egress == InterfaceId::UNDERLAY
             && self.programs.is_for_workers(pod.vni, packet.dst) != Some(true)
         {
             return Err(FastPathMiss::NotForwarded);
@@ -222,7 +222,9 @@ impl Router {
                 DatapathChoice::Kernel(FallbackReason::Policy)
             }
             // A worker could forward the packet, so one of its pods bypasses the workers.
-            Verdict::Send(egress) if for_workers == Some(true) || egress != PortId::UNDERLAY => {
+            Verdict::Send(egress)
+                if for_workers == Some(true) || egress != InterfaceId::UNDERLAY =>
+            {
                 DatapathChoice::Kernel(FallbackReason::BandwidthLimit)
             }
             _ if for_workers.is_some() => DatapathChoice::Kernel(FallbackReason::Host),

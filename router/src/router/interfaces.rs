@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use viaduct_encap::MacAddr;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::attached::{AttachHook, AttachedInterface, Attachment, PodAttachment};
 use super::xsk_binding::first_xsk_slot;
@@ -12,7 +12,7 @@ use crate::bpf::attach::AttachPoint;
 use crate::bpf::{DeviceEntry, XdpMode};
 use crate::error::RouterError;
 use crate::fd_limit;
-use crate::worker::PortQueues;
+use crate::worker::InterfaceQueues;
 use crate::xsk::Xsk;
 
 /// Returns the names of the eBPF programs that the underlay's attachment does not need.
@@ -35,60 +35,60 @@ impl Router {
     /// Names the step that failed. The interface is left unchanged.
     pub fn attach(
         &mut self,
-        port: PortId,
+        endpoint: InterfaceId,
         interface: &str,
         ifindex: u32,
         pod: Option<PodAttachment>,
     ) -> Result<AttachedInterface, RouterError> {
         // Process late worker replies first, because one of them may free this port.
         self.workers.process_pending();
-        self.check_free(port, interface, ifindex)?;
+        self.check_free(endpoint, interface, ifindex)?;
         let wants_sockets = match &pod {
             Some(pod) => pod.af_xdp && self.options.fast_path,
             None => self.options.underlay == AttachHook::Xdp,
         };
         let mut new = AttachedInterface::at_tc(interface, ifindex, pod);
         if wants_sockets {
-            match self.attach_with_sockets(port, new.clone()) {
+            match self.attach_with_sockets(endpoint, new.clone()) {
                 Ok(attached) => return Ok(attached),
                 Err(error) => new.reason = Some(error.to_string()),
             }
-            self.check_free(port, interface, ifindex)?;
+            self.check_free(endpoint, interface, ifindex)?;
         } else if new.pod.is_none() {
             new.reason = self.options.not_xdp.map(str::to_owned);
         }
-        self.attach_tc(port, new)
+        self.attach_tc(endpoint, new)
     }
 
     /// Attaches the datapath to an interface at the tc hook. The interface gets no AF_XDP sockets
     /// of its own. Its packets reach each worker through a dedicated veth pair, the upcall veth.
     fn attach_tc(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         attached: AttachedInterface,
     ) -> Result<AttachedInterface, RouterError> {
         let ifindex = attached.ifindex;
         fd_limit::check_fd_headroom(&format!("cannot attach {}", attached.interface), 1)?;
         let workers = 0..self.workers.len();
         let links = workers
-            .map(|_| Box::new(PortQueues::via_upcall(port)))
+            .map(|_| Box::new(InterfaceQueues::via_upcall(interface)))
             .collect();
-        let registered = self.register(port, &attached, links);
-        let result = registered.and_then(|()| self.attach_tc_program(port, &attached));
+        let registered = self.register(interface, &attached, links);
+        let result = registered.and_then(|()| self.attach_tc_program(interface, &attached));
         if let Err(e) = result {
-            self.unregister(port, &attached);
+            self.unregister(interface, &attached);
             return Err(e);
         }
         self.track_nat_connections(&attached);
         self.programs.remove_stale_on_device(ifindex);
-        self.record_attached(port, &attached);
-        self.steer_pods_if_underlay(port)?;
+        self.record_attached(interface, &attached);
+        self.steer_pods_if_underlay(interface)?;
         Ok(attached)
     }
 
     pub(super) fn attach_tc_program(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         attached: &AttachedInterface,
     ) -> Result<(), RouterError> {
         let (name, ifindex) = (&attached.interface, attached.ifindex);
@@ -97,53 +97,64 @@ impl Router {
                 .programs
                 .attach_tc("viaduct_tc_underlay", name, ifindex, false);
         };
-        self.programs.fast_path.set_link(port, ifindex)?;
+        self.programs.fast_path.set_link(interface, ifindex)?;
         self.programs
             .attach_tc("viaduct_tc_pod", name, ifindex, pod.container)
     }
 
-    pub(super) fn record_attached(&mut self, port: PortId, attached: &AttachedInterface) {
-        if let Some(slot) = self.ports.get_mut(usize::from(port.0)) {
+    pub(super) fn record_attached(&mut self, interface: InterfaceId, attached: &AttachedInterface) {
+        if let Some(slot) = self.interfaces.get_mut(usize::from(interface.0)) {
             *slot = Some(attached.clone());
         }
     }
 
     /// If `port` is the underlay, starts steering pods' packets to the workers.
-    pub(super) fn steer_pods_if_underlay(&mut self, port: PortId) -> Result<(), RouterError> {
-        if port == PortId::UNDERLAY
+    pub(super) fn steer_pods_if_underlay(
+        &mut self,
+        interface: InterfaceId,
+    ) -> Result<(), RouterError> {
+        if interface == InterfaceId::UNDERLAY
             && let Err(e) = self.steer_pods(true)
         {
-            let _ = self.detach(port);
+            let _ = self.detach(interface);
             return Err(e);
         }
         Ok(())
     }
 
-    fn check_free(&self, port: PortId, interface: &str, ifindex: u32) -> Result<(), RouterError> {
+    fn check_free(
+        &self,
+        endpoint: InterfaceId,
+        interface: &str,
+        ifindex: u32,
+    ) -> Result<(), RouterError> {
         let mut held = self.workers.iter();
-        let held = held.find_map(|worker| worker.busy_reason(port, ifindex));
+        let held = held.find_map(|worker| worker.busy_reason(endpoint, ifindex));
         // The last port ID is reserved for the upcall veth.
-        let ports = self.ports.get(..=self.options.max_ports);
-        let why = match ports.unwrap_or_default().get(usize::from(port.0)) {
+        let interfaces = self.interfaces.get(..=self.options.max_pods);
+        let why = match interfaces.unwrap_or_default().get(usize::from(endpoint.0)) {
             Some(None) => match held {
                 None => return Ok(()),
                 Some(why) => why,
             },
             None => format!(
                 "the limit of {} pod interfaces is reached; raise workers.max_pods",
-                self.options.max_ports
+                self.options.max_pods
             ),
-            Some(Some(other)) => format!("{port} is taken by {}", other.interface),
+            Some(Some(other)) => format!("{endpoint} is taken by {}", other.interface),
         };
         Err(RouterError::new(format!("cannot attach {interface}"), why))
     }
 
     /// Steers all pods' packets to the workers if `open` is true, and otherwise to the kernel.
     fn steer_pods(&mut self, open: bool) -> Result<(), RouterError> {
-        let pods = (0u16..).map(PortId).zip(self.ports.clone()).skip(1);
-        for (port, pod) in pods {
+        let pods = (0u16..)
+            .map(InterfaceId)
+            .zip(self.interfaces.clone())
+            .skip(1);
+        for (interface, pod) in pods {
             if let Some(pod) = pod {
-                self.set_device(port, &pod, open)?;
+                self.set_device(interface, &pod, open)?;
             }
         }
         Ok(())
@@ -153,14 +164,14 @@ impl Router {
     /// queues, which makes the eBPF programs pass the interface's packets to the kernel.
     pub(super) fn set_device(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         attached: &AttachedInterface,
         open: bool,
     ) -> Result<(), RouterError> {
         let workers = u32::try_from(self.workers.len()).unwrap_or(1);
         let pod = attached.pod.as_ref();
         let device = DeviceEntry {
-            base: first_xsk_slot(port),
+            base: first_xsk_slot(interface),
             queues: match attached.attachment {
                 _ if !open => 0,
                 Attachment::AfXdp(_) => attached.queues,
@@ -173,9 +184,9 @@ impl Router {
                 .map(|pod| pod.mac)
                 .or(attached.own_mac)
                 .map_or([0; 6], |mac| mac.0),
-            no_slow_path: pod.map_or(0, |pod| u8::from(!pod.kernel_fallback)),
+            no_kernel_fallback: pod.map_or(0, |pod| u8::from(!pod.kernel_fallback)),
             native_veth: u8::from(attached.native_veth),
-            port: port.0,
+            interface_id: interface.0,
             bypasses_workers: pod.map_or(0, |pod| u8::from(pod.bypasses_workers)),
             generic_xdp: u8::from(attached.attachment == Attachment::AfXdp(XdpMode::Generic)),
             first_worker: u32::try_from(attached.first_worker).unwrap_or(0),
@@ -251,9 +262,9 @@ impl Router {
     ///
     /// # Errors
     /// Fails if an eBPF map cannot be updated.
-    pub fn set_mac(&mut self, port: PortId, mac: MacAddr) -> Result<(), RouterError> {
-        let open = self.attached(PortId::UNDERLAY).is_some();
-        let attached = self.ports.get_mut(usize::from(port.0));
+    pub fn set_mac(&mut self, interface: InterfaceId, mac: MacAddr) -> Result<(), RouterError> {
+        let open = self.attached(InterfaceId::UNDERLAY).is_some();
+        let attached = self.interfaces.get_mut(usize::from(interface.0));
         let Some(attached) = attached.and_then(Option::as_mut) else {
             return Ok(());
         };
@@ -263,12 +274,12 @@ impl Router {
             attached.own_mac = Some(mac);
         }
         let attached = attached.clone();
-        if port == PortId::UNDERLAY {
+        if interface == InterfaceId::UNDERLAY {
             self.programs
                 .fast_path
                 .set_underlay(attached.ifindex, mac)?;
         }
-        self.set_device(port, &attached, open)
+        self.set_device(interface, &attached, open)
     }
 
     /// Changes [`PodAttachment::bypasses_workers`] for an attached pod.
@@ -277,44 +288,52 @@ impl Router {
     /// Fails if an eBPF map cannot be updated.
     pub fn set_bypasses_workers(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         bypasses: bool,
     ) -> Result<(), RouterError> {
-        let Some(mut attached) = self.attached(port).cloned() else {
+        let Some(mut attached) = self.attached(interface).cloned() else {
             return Ok(());
         };
         if let Some(pod) = &mut attached.pod {
             pod.bypasses_workers = bypasses;
         }
-        self.record_attached(port, &attached);
-        self.set_device(port, &attached, self.attached(PortId::UNDERLAY).is_some())
+        self.record_attached(interface, &attached);
+        self.set_device(
+            interface,
+            &attached,
+            self.attached(InterfaceId::UNDERLAY).is_some(),
+        )
     }
 
     /// Adds an interface's AF_XDP sockets, addresses and device entry to the BPF maps. Then hands
     /// each socket to the worker that will serve it.
     pub(super) fn register(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         attached: &AttachedInterface,
-        links: Vec<Box<PortQueues>>,
+        links: Vec<Box<InterfaceQueues>>,
     ) -> Result<(), RouterError> {
         for (worker, link) in links.iter().enumerate() {
             for (queue, xsk) in attached.queues_of(worker, links.len()).zip(&link.queues) {
                 self.programs
-                    .set_socket(first_xsk_slot(port) + queue, xsk.fd())?;
+                    .set_socket(first_xsk_slot(interface) + queue, xsk.fd())?;
             }
         }
-        let underlay = self.attached(PortId::UNDERLAY).is_some();
+        let underlay = self.attached(InterfaceId::UNDERLAY).is_some();
         if let Some(pod) = &attached.pod {
             self.programs
                 .set_sources(attached.ifindex, &pod.addresses, &pod.granted_sources)?;
         }
-        self.set_device(port, attached, underlay || port == PortId::UNDERLAY)?;
-        if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
+        self.set_device(
+            interface,
+            attached,
+            underlay || interface == InterfaceId::UNDERLAY,
+        )?;
+        if let Some(sockets) = self.sockets.get_mut(usize::from(interface.0)) {
             sockets.extend(links.iter().flat_map(|l| &l.queues).map(Xsk::fd));
         }
         for (link, worker) in links.into_iter().zip(self.workers.iter_mut()) {
-            worker.add_port(link)?;
+            worker.add_interface(link)?;
         }
         Ok(())
     }
@@ -325,45 +344,45 @@ impl Router {
     ///
     /// # Errors
     /// Fails if the pods' packets cannot be steered to the kernel. The port is still detached.
-    pub fn detach(&mut self, port: PortId) -> Result<(), RouterError> {
+    pub fn detach(&mut self, interface: InterfaceId) -> Result<(), RouterError> {
         let Some(attached) = self
-            .ports
-            .get_mut(usize::from(port.0))
+            .interfaces
+            .get_mut(usize::from(interface.0))
             .and_then(Option::take)
         else {
             return Ok(());
         };
         // To avoid losing packets, first steer them to the kernel, then let the workers drain, and
         // only then detach the programs.
-        let closed = match port {
-            PortId::UNDERLAY => self.steer_pods(false),
+        let closed = match interface {
+            InterfaceId::UNDERLAY => self.steer_pods(false),
             _ => Ok(()),
         };
-        self.unregister(port, &attached);
+        self.unregister(interface, &attached);
         self.programs.detach(attached.ifindex);
         attached.restore_offloads();
         closed
     }
 
-    pub(super) fn unregister(&mut self, port: PortId, attached: &AttachedInterface) {
+    pub(super) fn unregister(&mut self, interface: InterfaceId, attached: &AttachedInterface) {
         // The tc program drops anything that workers still send to this port over the upcall veth.
-        let unlinked = self.programs.fast_path.unset_link(port);
+        let unlinked = self.programs.fast_path.unset_link(interface);
         drop(unlinked);
         self.programs.remove_device(attached.ifindex);
         if let Some(pod) = &attached.pod {
             self.programs
                 .remove_sources(attached.ifindex, &pod.addresses, &pod.granted_sources);
         }
-        self.remove_sockets(port, attached);
-        self.workers.remove_port(port, attached);
+        self.remove_sockets(interface, attached);
+        self.workers.remove_interface(interface, attached);
     }
 
     /// Clears the map slots. That precedes closing the sockets, whose descriptors may be reused.
-    pub(super) fn remove_sockets(&mut self, port: PortId, attached: &AttachedInterface) {
-        if let Some(sockets) = self.sockets.get_mut(usize::from(port.0)) {
+    pub(super) fn remove_sockets(&mut self, interface: InterfaceId, attached: &AttachedInterface) {
+        if let Some(sockets) = self.sockets.get_mut(usize::from(interface.0)) {
             sockets.clear();
         }
-        for slot in (first_xsk_slot(port)..).take(attached.queues as usize) {
+        for slot in (first_xsk_slot(interface)..).take(attached.queues as usize) {
             self.programs.remove_socket(slot);
         }
     }

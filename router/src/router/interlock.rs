@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Router;
 use crate::error::RouterError;
@@ -25,7 +25,7 @@ impl Router {
         let noted = self.programs.set_interlocked(interfaces);
         let result = noted.and(self.programs.attach_interlock(interfaces, selected));
         // IPVS, flowtables and an egress gateway that loses its table can send a locked packet to the underlay.
-        match self.attached(PortId::UNDERLAY).map(|it| it.ifindex) {
+        match self.attached(InterfaceId::UNDERLAY).map(|it| it.ifindex) {
             Some(it) if !interfaces.is_empty() || self.options.locks_all_pods => {
                 result.and(self.programs.attach_underlay_egress(it))
             }

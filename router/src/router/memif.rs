@@ -1,9 +1,9 @@
 //! The control plane's API to the memif ports.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Router;
-use crate::memif::{MemifPort, MemifServer, MemifStatus};
+use crate::memif::{MemifEndpoint, MemifServer, MemifStatus};
 
 /// With this environment variable, a memif client can stand in for the NIC. It is for benchmarks.
 const UNDERLAY_VARIABLE: &str = "VIADUCT_MEMIF_UNDERLAY";
@@ -18,23 +18,23 @@ impl Router {
     }
 
     /// Opens these memif ports, and closes all others. A changed port loses its client.
-    pub fn set_memif_ports(&mut self, mut ports: Vec<MemifPort>) {
-        ports.extend(self.stand_in());
+    pub fn set_memif_ports(&mut self, mut interfaces: Vec<MemifEndpoint>) {
+        interfaces.extend(self.stand_in());
         if let Some(server) = &mut self.memif {
-            server.set_ports(ports);
+            server.set_interfaces(interfaces);
         }
     }
 
     /// Returns the state of an interface's memif port, if it has one.
-    pub fn memif_status(&self, port: PortId) -> Option<MemifStatus> {
-        self.memif.as_ref()?.status(port)
+    pub fn memif_status(&self, interface: InterfaceId) -> Option<MemifStatus> {
+        self.memif.as_ref()?.status(interface)
     }
 
-    fn stand_in(&self) -> Option<MemifPort> {
+    fn stand_in(&self) -> Option<MemifEndpoint> {
         std::env::var_os(UNDERLAY_VARIABLE)?;
-        let underlay = self.attached(PortId::UNDERLAY)?;
-        Some(MemifPort {
-            port: PortId::UNDERLAY,
+        let underlay = self.attached(InterfaceId::UNDERLAY)?;
+        Some(MemifEndpoint {
+            interface: InterfaceId::UNDERLAY,
             ifindex: underlay.ifindex,
             namespace: "/proc/self/ns/net".into(),
             mac: underlay.own_mac?,

@@ -21,7 +21,7 @@ mod zero_copy;
 use std::os::fd::RawFd;
 use std::time::Duration;
 
-use viaduct_fib::{FibReaderFactory, FibUpdate, PortId};
+use viaduct_fib::{FibReaderFactory, FibUpdate, InterfaceId};
 
 pub use self::attached::{AttachHook, AttachedInterface, Attachment, PodAttachment};
 pub use self::datapath_choice::{DatapathChoice, FallbackReason};
@@ -52,7 +52,7 @@ pub struct Router {
     pub programs: BpfDatapath,
     /// The worker threads.
     pub workers: WorkerPool,
-    ports: Vec<Option<AttachedInterface>>,
+    interfaces: Vec<Option<AttachedInterface>>,
     /// The AF_XDP sockets of each attached interface, indexed by port ID. The sockets stay open
     /// until their interface is unregistered.
     sockets: Vec<Vec<RawFd>>,
@@ -81,9 +81,9 @@ impl Router {
     ) -> Result<Self, RouterError> {
         options.check()?;
         options.resolve();
-        let ports = options.port_ids();
+        let ports = options.interface_ids();
         let load = BpfLoadOptions {
-            slots: first_xsk_slot(PortId(u16::try_from(ports).unwrap_or(u16::MAX))),
+            slots: first_xsk_slot(InterfaceId(u16::try_from(ports).unwrap_or(u16::MAX))),
             workers: u32::try_from(options.workers).unwrap_or(u32::MAX),
             heartbeat_timeout: options.heartbeat_timeout,
             features: BpfFeatures {
@@ -107,7 +107,7 @@ impl Router {
         programs.clsact = options.clsact || !has_tcx();
         let mut router = Self {
             workers: WorkerPool::new(&options)?,
-            ports: vec![None; ports],
+            interfaces: vec![None; ports],
             sockets: vec![Vec::new(); ports],
             programs,
             options,
@@ -156,8 +156,8 @@ impl Router {
         // Use the shorter timeout from now on.
         self.busy_timeout = BUSY_TIMEOUT;
         let mut failed = self.programs.take_over_connections();
-        let ports = (0..).map(PortId).take(self.ports.len());
-        failed.extend(ports.filter_map(|it| self.start_admitting(it).err()));
+        let interfaces = (0..).map(InterfaceId).take(self.interfaces.len());
+        failed.extend(interfaces.filter_map(|it| self.start_admitting(it).err()));
         (self.programs.remove_stale_attachments(), failed)
     }
 
@@ -170,16 +170,17 @@ impl Router {
         if self.options.fail_closed {
             return;
         }
-        let ports = (0u16..).map(PortId).zip(self.ports.clone());
-        for (port, attached) in ports {
+        let interfaces = (0u16..).map(InterfaceId).zip(self.interfaces.clone());
+        for (interface, attached) in interfaces {
             // If an entry cannot be updated, packets that still go to a worker are lost when it
             // exits.
-            let closed = attached.map_or(Ok(()), |it| self.set_device(port, &it, false));
+            let closed = attached.map_or(Ok(()), |it| self.set_device(interface, &it, false));
             drop(closed);
         }
         // Removing the underlay also drains the pods' queues.
         let underlay = AttachedInterface::at_tc("the underlay", 0, None);
-        self.workers.remove_port(PortId::UNDERLAY, &underlay);
+        self.workers
+            .remove_interface(InterfaceId::UNDERLAY, &underlay);
     }
 
     /// Writes the fast-path entries for `update`. Call this after applying the update to the FIB.
@@ -200,8 +201,8 @@ impl Router {
 
     /// Returns the state of the interface `port`, or `None` if that interface is not attached to
     /// the datapath.
-    pub fn attached(&self, port: PortId) -> Option<&AttachedInterface> {
-        self.ports.get(usize::from(port.0))?.as_ref()
+    pub fn attached(&self, interface: InterfaceId) -> Option<&AttachedInterface> {
+        self.interfaces.get(usize::from(interface.0))?.as_ref()
     }
 }
 
@@ -213,7 +214,7 @@ impl Drop for Router {
     fn drop(&mut self) {
         self.memif = None;
         self.programs.release_attachments();
-        self.ports
+        self.interfaces
             .iter()
             .flatten()
             .for_each(AttachedInterface::restore_offloads);

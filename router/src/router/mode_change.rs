@@ -1,13 +1,13 @@
 //! Moves a running pod into or out of AF_XDP mode. Its tc programs stay attached, because they
 //! enforce its policies.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Router;
 use super::attached::AttachedInterface;
 use crate::bpf::attach::AttachPoint;
 use crate::error::RouterError;
-use crate::worker::PortQueues;
+use crate::worker::InterfaceQueues;
 
 impl Router {
     /// Changes [`PodAttachment::af_xdp`](super::PodAttachment::af_xdp) for an attached pod. If XDP
@@ -15,9 +15,9 @@ impl Router {
     ///
     /// # Errors
     /// Fails if a worker or an eBPF map cannot be updated.
-    pub fn set_af_xdp(&mut self, port: PortId, af_xdp: bool) -> Result<(), RouterError> {
+    pub fn set_af_xdp(&mut self, interface: InterfaceId, af_xdp: bool) -> Result<(), RouterError> {
         let Some(mut current) = self
-            .attached(port)
+            .attached(interface)
             .filter(|_| self.options.fast_path)
             .cloned()
         else {
@@ -26,39 +26,39 @@ impl Router {
         if let Some(pod) = &mut current.pod {
             pod.af_xdp = af_xdp;
         }
-        self.rebase_bypassed_veth(port);
+        self.rebase_bypassed_veth(interface);
         let mut at_tc =
             AttachedInterface::at_tc(&current.interface, current.ifindex, current.pod.clone());
         if af_xdp && !current.has_sockets() {
             current.first_worker = self.worker_with_fewest_pods();
-            match self.add_sockets(port, &mut current) {
+            match self.add_sockets(interface, &mut current) {
                 Ok(()) => return Ok(()),
                 Err(error) => at_tc.reason = Some(error.to_string()),
             }
         } else if af_xdp {
             return Ok(());
         }
-        let unmarked = self.programs.fast_path.set_has_sockets(port, false);
+        let unmarked = self.programs.fast_path.set_has_sockets(interface, false);
         self.programs.detach_at((AttachPoint::Xdp, current.ifindex));
-        self.remove_sockets(port, &current);
-        self.record_attached(port, &at_tc);
+        self.remove_sockets(interface, &current);
+        self.record_attached(interface, &at_tc);
         let links = self
             .workers
             .iter()
-            .map(|_| Box::new(PortQueues::via_upcall(port)));
+            .map(|_| Box::new(InterfaceQueues::via_upcall(interface)));
         let links = links.collect();
-        unmarked.and(self.register(port, &at_tc, links))
+        unmarked.and(self.register(interface, &at_tc, links))
     }
 
     fn add_sockets(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         attached: &mut AttachedInterface,
     ) -> Result<(), RouterError> {
-        let links = self.bind_sockets(port, attached, None)?;
-        self.register(port, attached, links)?;
+        let links = self.bind_sockets(interface, attached, None)?;
+        self.register(interface, attached, links)?;
         self.attach_xdp_program(attached)?;
-        self.record_attached(port, attached);
-        self.start_admitting(port)
+        self.record_attached(interface, attached);
+        self.start_admitting(interface)
     }
 }

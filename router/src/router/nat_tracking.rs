@@ -1,6 +1,6 @@
 //! Selects the interfaces on which the eBPF programs track connections that the kernel NATs.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_ir::{FastPathBackends, Frontend};
 
 use super::Router;
@@ -59,7 +59,7 @@ impl Router {
     /// reverse-NATs and sends to external clients through that interface. Returns whether `ifindex`
     /// is the underlay interface.
     pub fn track_external_replies(&mut self, ifindex: u32) -> bool {
-        let underlay = self.attached(PortId::UNDERLAY).map(|it| it.ifindex);
+        let underlay = self.attached(InterfaceId::UNDERLAY).map(|it| it.ifindex);
         if underlay != Some(ifindex) {
             return false;
         }

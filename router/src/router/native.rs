@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use netlink_packet_route::link::InfoVxlan;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Router;
 use crate::bpf::{NativeChange, NativePath, NativeRouting, NativeState, ProbeLink};
@@ -34,7 +34,7 @@ impl Router {
         &mut self,
         run: impl FnOnce(&mut NativeRouting, &ProbeLink<'_>) -> T,
     ) -> Option<T> {
-        let ifindex = self.attached(PortId::UNDERLAY)?.ifindex;
+        let ifindex = self.attached(InterfaceId::UNDERLAY)?.ifindex;
         let mut native = self.programs.native.take()?;
         let link = ProbeLink {
             ifindex,

@@ -27,9 +27,9 @@ pub struct RouterOptions {
     pub adaptive: bool,
     /// How long a worker sleeps between batches at high packet rates, so that packets accumulate.
     /// Applies only if `adaptive` is set, and must be under a second. Zero disables these sleeps.
-    pub gather: Duration,
+    pub batch_delay: Duration,
     /// Maximum number of pod interfaces attached at once.
-    pub max_ports: usize,
+    pub max_pods: usize,
     /// Capacity of each worker's flow cache, in IPv4 flows. Zero disables the cache.
     pub flow_cache: usize,
     /// How long a worker can go without a heartbeat before the eBPF programs treat it as dead.
@@ -96,8 +96,8 @@ impl RouterOptions {
     }
 
     /// Returns the number of port IDs: the pods', the underlay's and the upcall veth's.
-    pub(super) const fn port_ids(&self) -> usize {
-        self.max_ports + 2
+    pub(super) const fn interface_ids(&self) -> usize {
+        self.max_pods + 2
     }
 
     /// Returns the size of a UMEM frame in bytes. Some Intel drivers round a zero-copy buffer down

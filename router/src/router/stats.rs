@@ -3,18 +3,18 @@
 use std::io;
 use std::sync::Arc;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Router;
 use crate::bpf::FastPathCounters;
-use crate::counters::{PortTotals, SocketTotals};
+use crate::counters::{InterfaceTotals, SocketTotals};
 use crate::observer::Observer;
 use crate::xsk::statistics;
 
 /// A port ID's counters at the time when it was last released for reuse.
 #[derive(Clone, Default)]
 struct Baseline {
-    workers: PortTotals,
+    workers: InterfaceTotals,
     /// Each worker's transmissions when the attachment last changed, and those by upcall until then.
     sent_by_each: Vec<[u64; 2]>,
     sent_by_upcall: [u64; 2],
@@ -32,17 +32,17 @@ impl RetiredCounters {
 
     /// Returns how many times this port ID has been released for reuse. If the number changes, the
     /// port's counters have restarted at zero.
-    pub fn generation(&self, port: PortId) -> u32 {
+    pub fn generation(&self, interface: InterfaceId) -> u32 {
         self.0
-            .get(usize::from(port.0))
+            .get(usize::from(interface.0))
             .map_or(0, |it| it.generation)
     }
 
     /// Returns the workers' packet counters, summed over all interfaces that have been removed.
-    pub fn totals(&self) -> PortTotals {
-        let mut sum = PortTotals::default();
-        for port in &self.0 {
-            sum.accumulate(&port.workers);
+    pub fn totals(&self) -> InterfaceTotals {
+        let mut sum = InterfaceTotals::default();
+        for interface in &self.0 {
+            sum.accumulate(&interface.workers);
         }
         sum
     }
@@ -71,37 +71,40 @@ impl Router {
 
     /// Releases the port ID of a removed interface for reuse. The interface's counters are added to
     /// the totals for removed interfaces, and the counters for this ID restart at zero.
-    pub fn retire(&mut self, port: PortId) {
-        let fast_path = self.raw_fast_path_totals(port);
-        if let Some(base) = self.retired.0.get_mut(usize::from(port.0)) {
+    pub fn retire(&mut self, interface: InterfaceId) {
+        let fast_path = self.raw_fast_path_totals(interface);
+        if let Some(base) = self.retired.0.get_mut(usize::from(interface.0)) {
             base.generation = base.generation.wrapping_add(1);
             base.fast_path = fast_path;
-            base.workers = self.workers.raw_totals(port);
-            base.sent_by_each = self.workers.sent_by_each(port);
+            base.workers = self.workers.raw_totals(interface);
+            base.sent_by_each = self.workers.sent_by_each(interface);
             base.sent_by_upcall = [0, 0];
         }
     }
 
     /// Returns the workers' packet counters since the agent started, summed over all pods,
     /// including removed pods.
-    pub fn pod_totals(&self) -> PortTotals {
-        let mut sum = PortTotals::default();
-        for port in self.pod_port_ids() {
-            sum.accumulate(&self.workers.raw_totals(port));
+    pub fn pod_totals(&self) -> InterfaceTotals {
+        let mut sum = InterfaceTotals::default();
+        for interface in self.pod_interface_ids() {
+            sum.accumulate(&self.workers.raw_totals(interface));
         }
         sum
     }
 
     /// Returns the port IDs of all interfaces except the underlay interface.
-    fn pod_port_ids(&self) -> impl Iterator<Item = PortId> {
-        (0u16..).map(PortId).take(self.ports.len()).skip(1)
+    fn pod_interface_ids(&self) -> impl Iterator<Item = InterfaceId> {
+        (0u16..)
+            .map(InterfaceId)
+            .take(self.interfaces.len())
+            .skip(1)
     }
 
     /// Returns the workers' packet counters for the interface `port`. The counters start from zero
     /// when the agent starts and whenever the port ID is released for reuse.
-    pub fn port_totals(&self, port: PortId) -> PortTotals {
-        let totals = self.workers.raw_totals(port);
-        match self.retired.0.get(usize::from(port.0)) {
+    pub fn interface_totals(&self, interface: InterfaceId) -> InterfaceTotals {
+        let totals = self.workers.raw_totals(interface);
+        match self.retired.0.get(usize::from(interface.0)) {
             Some(base) => totals.since(&base.workers),
             None => totals,
         }
@@ -109,9 +112,9 @@ impl Router {
 
     /// Returns the kernel's counters for the AF_XDP sockets of the interface `port`. The counters
     /// cover the time since the interface was attached.
-    pub fn socket_totals(&self, port: PortId) -> SocketTotals {
+    pub fn socket_totals(&self, interface: InterfaceId) -> SocketTotals {
         let mut totals = SocketTotals::default();
-        let sockets = self.sockets.get(usize::from(port.0));
+        let sockets = self.sockets.get(usize::from(interface.0));
         for s in sockets
             .into_iter()
             .flatten()
@@ -128,35 +131,38 @@ impl Router {
     /// Returns the fast-path counters for the interface `port`, or zeros if their BPF map cannot be
     /// read. The counters start from zero when the agent starts and whenever the port ID is
     /// released for reuse.
-    pub fn fast_path_totals(&self, port: PortId) -> FastPathCounters {
-        let base = self.retired.0.get(usize::from(port.0));
+    pub fn fast_path_totals(&self, interface: InterfaceId) -> FastPathCounters {
+        let base = self.retired.0.get(usize::from(interface.0));
         let base = base.map(|it| it.fast_path).unwrap_or_default();
-        self.raw_fast_path_totals(port).since(base)
+        self.raw_fast_path_totals(interface).since(base)
     }
 
     /// Returns the number of packets and bytes that `bpf_redirect_peer` has delivered to a pod. The
     /// transmit counters on the host end of the pod's veth pair do not include this traffic.
-    pub fn bypassed_veth(&self, port: PortId) -> [u64; 2] {
-        if self.programs.fast_path.is_by_veth(port) {
+    pub fn bypassed_veth(&self, interface: InterfaceId) -> [u64; 2] {
+        if self.programs.fast_path.is_by_veth(interface) {
             return [0, 0];
         }
-        let fast_path = self.fast_path_totals(port);
-        let [packets, bytes] = self.sent_by_upcall(port);
+        let fast_path = self.fast_path_totals(interface);
+        let [packets, bytes] = self.sent_by_upcall(interface);
         [fast_path.tx_packets + packets, fast_path.tx_bytes + bytes]
     }
 
     /// Keeps [`bypassed_veth`](Self::bypassed_veth) continuous across a change of attachment.
-    pub(super) fn rebase_bypassed_veth(&mut self, port: PortId) {
-        let sent = self.sent_by_upcall(port);
-        if let Some(base) = self.retired.0.get_mut(usize::from(port.0)) {
-            (base.sent_by_upcall, base.sent_by_each) = (sent, self.workers.sent_by_each(port));
+    pub(super) fn rebase_bypassed_veth(&mut self, interface: InterfaceId) {
+        let sent = self.sent_by_upcall(interface);
+        if let Some(base) = self.retired.0.get_mut(usize::from(interface.0)) {
+            (base.sent_by_upcall, base.sent_by_each) = (sent, self.workers.sent_by_each(interface));
         }
     }
 
-    fn sent_by_upcall(&self, port: PortId) -> [u64; 2] {
-        let (attached, base) = (self.attached(port), self.retired.0.get(usize::from(port.0)));
+    fn sent_by_upcall(&self, interface: InterfaceId) -> [u64; 2] {
+        let (attached, base) = (
+            self.attached(interface),
+            self.retired.0.get(usize::from(interface.0)),
+        );
         let mut sum = base.map_or([0, 0], |it| it.sent_by_upcall);
-        for (worker, sent) in self.workers.sent_by_each(port).into_iter().enumerate() {
+        for (worker, sent) in self.workers.sent_by_each(interface).into_iter().enumerate() {
             // A worker with a socket on the veth transmits on the veth itself.
             if attached.is_none_or(|it| it.sends_by_upcall(worker, self.workers.len())) {
                 let base = base.and_then(|it| it.sent_by_each.get(worker));
@@ -167,18 +173,18 @@ impl Router {
         sum
     }
 
-    fn raw_fast_path_totals(&self, port: PortId) -> FastPathCounters {
+    fn raw_fast_path_totals(&self, interface: InterfaceId) -> FastPathCounters {
         self.programs
             .fast_path
-            .port_counters(port)
+            .interface_counters(interface)
             .unwrap_or_default()
     }
 
     /// Returns the fast-path counters of all pods since the agent started, including removed pods.
     pub fn pod_fast_path_totals(&self) -> FastPathCounters {
         let per_pod = self
-            .pod_port_ids()
-            .map(|port| self.raw_fast_path_totals(port));
+            .pod_interface_ids()
+            .map(|interface| self.raw_fast_path_totals(interface));
         per_pod.fold(FastPathCounters::default(), FastPathCounters::plus)
     }
 

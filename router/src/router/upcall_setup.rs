@@ -4,7 +4,7 @@ use std::io;
 use std::thread;
 
 use aya::programs::links::FdLink;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::xsk_binding::{UNDERLAY_RING, first_xsk_slot};
 use super::{RouterOptions, WorkerPool};
@@ -13,7 +13,7 @@ use crate::error::{RouterError, describe_os_error};
 use crate::upcall::{
     UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, encode_target_port,
 };
-use crate::worker::{PortQueues, upcall_port_id};
+use crate::worker::{InterfaceQueues, upcall_interface_id};
 use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk};
 
 /// A newly created upcall veth, which passes packets between the tc programs and a worker. The
@@ -46,19 +46,19 @@ impl UpcallVeths {
         let veths = thread::scope(|scope| scope.spawn(|| create_all(programs, &umems)).join());
         let veths = veths
             .map_err(|_| RouterError::new("cannot prepare the workers", "a thread panicked"))??;
-        let port = upcall_port_id(options.port_ids());
+        let interface = upcall_interface_id(options.interface_ids());
         let depth = FillDepth::new(MAX_DEPTH, 1).fixed();
         for (index, (veth, worker)) in (0u32..).zip(veths.into_iter().zip(workers.iter_mut())) {
             let NewUpcallVeth { pair, xsk, links } = veth;
             let fd = xsk.fd();
             let entry = UpcallEntry {
                 ifindex: pair.host_end.index(),
-                slot: first_xsk_slot(port) + index,
+                slot: first_xsk_slot(interface) + index,
                 // The ring holds packets from at most two rounds, so each round gets half of it.
                 places: depth.guaranteed() / 2,
             };
-            let link = Box::new(PortQueues {
-                port,
+            let link = Box::new(InterfaceQueues {
+                interface,
                 depths: vec![depth],
                 queues: vec![xsk],
                 private: vec![None],
@@ -76,9 +76,14 @@ impl UpcallVeths {
     /// interface `port`, as the tc program would. The worker's index is `which` modulo the number
     /// of workers. Returns the ifindex of the veth that passes frames to that worker (its upcall
     /// veth), or `None` if there is no such veth.
-    pub fn prepare_frame(&self, which: usize, port: PortId, frame: &mut [u8]) -> Option<u32> {
+    pub fn prepare_frame(
+        &self,
+        which: usize,
+        interface: InterfaceId,
+        frame: &mut [u8],
+    ) -> Option<u32> {
         let (_, end) = self.veths.get(which.checked_rem(self.veths.len())?)?;
-        encode_target_port(frame, port);
+        encode_target_port(frame, interface);
         Some(end.index())
     }
 }
@@ -104,7 +109,7 @@ fn create_all(
             transmit: UNDERLAY_RING,
         };
         let xsk = Xsk::bind(umem, &name, 0, sizes).map_err(failed)?;
-        let link = programs.create_xdp_link("viaduct_trunk", pair.worker_ifindex, XdpMode::Native);
+        let link = programs.create_xdp_link("viaduct_upcall", pair.worker_ifindex, XdpMode::Native);
         let link =
             link.map_err(|e| RouterError::new("cannot attach XDP to an upcall veth", e.text()))?;
         inner.push((pair, xsk, link));

@@ -7,12 +7,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam::queue::ArrayQueue;
-use viaduct_fib::{FibReaderFactory, PortId};
+use viaduct_fib::{FibReaderFactory, InterfaceId};
 
 use super::workers::{INBOX_CAPACITY, REPLY_TIMEOUT, WorkerHandle, WorkerHealth};
 use super::{AttachedInterface, RouterOptions};
 use crate::bpf::BpfDatapath;
-use crate::counters::{PortTotals, WorkerCounters, WorkerTotals, port_totals, worker_totals};
+use crate::counters::{
+    InterfaceTotals, WorkerCounters, WorkerTotals, interface_totals, worker_totals,
+};
 use crate::error::{RouterError, describe_os_error};
 use crate::memif::LinkInbox;
 use crate::tun::Tun;
@@ -72,7 +74,7 @@ impl WorkerPool {
         programs: &BpfDatapath,
         readers: &FibReaderFactory,
     ) -> io::Result<WorkerHandle> {
-        let ports = options.port_ids();
+        let ports = options.interface_ids();
         let frames = u32::try_from(options.frames()).map_err(io::Error::other)?;
         let (area, frames) = FrameArena::new(frames, options.frame_size())?;
         // A UMEM's first socket owns it, and others can share it only while that socket is bound.
@@ -107,12 +109,12 @@ impl WorkerPool {
             reader: readers.reader(),
             area,
             frames,
-            ports,
+            interfaces: ports,
             flows: options.flow_cache,
             tun: Arc::clone(&self.tun),
             heartbeat: programs.beat(index),
             adaptive: options.adaptive,
-            gather: options.gather,
+            batch_delay: options.batch_delay,
             heartbeat_timeout: options.heartbeat_timeout,
         };
         let cpus = options.cpus.as_ref();
@@ -149,9 +151,13 @@ impl WorkerPool {
         self.iter_mut().for_each(WorkerHandle::process_pending);
     }
 
-    pub(super) fn remove_port(&mut self, port: PortId, attached: &AttachedInterface) {
+    pub(super) fn remove_interface(
+        &mut self,
+        interface: InterfaceId,
+        attached: &AttachedInterface,
+    ) {
         for worker in &mut self.workers {
-            worker.remove_port(port, &attached.interface, attached.ifindex);
+            worker.remove_interface(interface, &attached.interface, attached.ifindex);
         }
     }
 
@@ -193,19 +199,19 @@ impl WorkerPool {
             .collect()
     }
 
-    pub(super) fn raw_totals(&self, port: PortId) -> PortTotals {
-        port_totals(
+    pub(super) fn raw_totals(&self, interface: InterfaceId) -> InterfaceTotals {
+        interface_totals(
             self.workers.iter().map(|w| &w.shared.counters),
-            usize::from(port.0),
+            usize::from(interface.0),
         )
     }
 
     /// Returns the packets and bytes that each worker has sent to a port.
-    pub(super) fn sent_by_each(&self, port: PortId) -> Vec<[u64; 2]> {
-        let ports = self
+    pub(super) fn sent_by_each(&self, interface: InterfaceId) -> Vec<[u64; 2]> {
+        let interfaces = self
             .iter()
-            .filter_map(|it| it.shared.counters.ports.get(usize::from(port.0)));
-        ports
+            .filter_map(|it| it.shared.counters.interfaces.get(usize::from(interface.0)));
+        interfaces
             .map(|it| [it.tx_packets.get(), it.tx_bytes.get()])
             .collect()
     }

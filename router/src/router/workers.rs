@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use crate::bpf::WorkerHeartbeat;
 use crate::error::RouterError;
 use crate::sys;
-use crate::worker::{PortQueues, Worker, WorkerParts, WorkerReply, WorkerRequest, WorkerShared};
+use crate::worker::{
+    InterfaceQueues, Worker, WorkerParts, WorkerReply, WorkerRequest, WorkerShared,
+};
 use crate::xsk::Umem;
 
 /// How long to wait for a worker to reply.
@@ -63,10 +65,10 @@ pub(super) struct WorkerHandle {
     last_sequence: u64,
     /// The interfaces that the worker has been asked to remove. Each entry stays until the worker
     /// confirms the removal.
-    pending_removals: BTreeMap<PortId, PendingRemoval>,
+    pending_removals: BTreeMap<InterfaceId, PendingRemoval>,
     /// The interfaces whose AF_XDP sockets are closed, but for which the worker has not yet been
     /// sent a `Reclaim` message to recover the sockets' UMEM frames.
-    pending_reclaims: BTreeSet<PortId>,
+    pending_reclaims: BTreeSet<InterfaceId>,
 }
 
 impl WorkerHandle {
@@ -182,7 +184,7 @@ impl WorkerHandle {
 
     /// Gives the worker the socket of its upcall veth. A stalled worker is no error: it handles the
     /// request when it resumes.
-    pub(super) fn set_upcall(&mut self, link: Box<PortQueues>) -> Result<(), RouterError> {
+    pub(super) fn set_upcall(&mut self, link: Box<InterfaceQueues>) -> Result<(), RouterError> {
         if !self.request(WorkerRequest::Add(link))? && self.thread.is_finished() {
             return Err(self.unreachable("its thread has exited"));
         }
@@ -193,8 +195,8 @@ impl WorkerHandle {
     ///
     /// # Errors
     /// Fails if the worker does not reply. It may still have taken the queues, so call
-    /// [`remove_port`](Self::remove_port).
-    pub(super) fn add_port(&mut self, link: Box<PortQueues>) -> Result<(), RouterError> {
+    /// [`remove_interface`](Self::remove_interface).
+    pub(super) fn add_interface(&mut self, link: Box<InterfaceQueues>) -> Result<(), RouterError> {
         self.check_ready()?;
         if self.request(WorkerRequest::Add(link))? {
             return Ok(());
@@ -205,18 +207,23 @@ impl WorkerHandle {
     /// Removes an interface from the worker. Takes the interface's AF_XDP sockets back from the
     /// worker, closes them, and asks the worker to reclaim their UMEM frames. If the worker does
     /// not reply in time, [`process_pending`](Self::process_pending) finishes the removal later.
-    pub(super) fn remove_port(&mut self, port: PortId, interface: &str, ifindex: u32) {
+    pub(super) fn remove_interface(
+        &mut self,
+        endpoint: InterfaceId,
+        interface: &str,
+        ifindex: u32,
+    ) {
         let removal = PendingRemoval {
             ifindex,
             interface: interface.to_owned(),
             request: None,
             since: Instant::now(),
         };
-        self.pending_removals.insert(port, removal);
+        self.pending_removals.insert(endpoint, removal);
         self.process_pending();
         let request = self
             .pending_removals
-            .get(&port)
+            .get(&endpoint)
             .and_then(|owed| owed.request);
         if let Some(number) = request
             && self.may_reply()
@@ -246,10 +253,10 @@ impl WorkerHandle {
             replied |= Some(of) == number;
             match reply {
                 WorkerReply::Removed(Some(link)) => {
-                    let port = link.port;
+                    let interface = link.interface;
                     drop(link);
-                    self.pending_removals.remove(&port);
-                    self.pending_reclaims.insert(port);
+                    self.pending_removals.remove(&interface);
+                    self.pending_reclaims.insert(interface);
                 }
                 // The worker never had this port.
                 WorkerReply::Removed(None) => self
@@ -263,9 +270,9 @@ impl WorkerHandle {
     }
 
     fn reclaim(&mut self) {
-        while let Some(port) = self.pending_reclaims.pop_first() {
-            if self.send(WorkerRequest::Reclaim(port)).is_err() {
-                self.pending_reclaims.insert(port);
+        while let Some(interface) = self.pending_reclaims.pop_first() {
+            if self.send(WorkerRequest::Reclaim(interface)).is_err() {
+                self.pending_reclaims.insert(interface);
                 return;
             }
         }
@@ -280,12 +287,15 @@ impl WorkerHandle {
             .iter()
             .filter(|(_, owed)| owed.request.is_none());
         // Send no more requests than the outbox has room to reply to.
-        let unsent: Vec<PortId> = unsent.map(|(port, _)| *port).take(INBOX_CAPACITY).collect();
-        for port in unsent {
-            let Ok(number) = self.send(WorkerRequest::Remove(port)) else {
+        let unsent: Vec<InterfaceId> = unsent
+            .map(|(interface, _)| *interface)
+            .take(INBOX_CAPACITY)
+            .collect();
+        for interface in unsent {
+            let Ok(number) = self.send(WorkerRequest::Remove(interface)) else {
                 return;
             };
-            if let Some(owed) = self.pending_removals.get_mut(&port) {
+            if let Some(owed) = self.pending_removals.get_mut(&interface) {
                 owed.request = Some(number);
             }
         }
@@ -293,9 +303,9 @@ impl WorkerHandle {
 
     /// Returns an error message if the worker has not yet confirmed the removal of an interface
     /// that has this port ID or this ifindex.
-    pub(super) fn busy_reason(&self, port: PortId, ifindex: u32) -> Option<String> {
+    pub(super) fn busy_reason(&self, interface: InterfaceId, ifindex: u32) -> Option<String> {
         let mut owed = self.pending_removals.iter();
-        let (_, owed) = owed.find(|(owed, it)| **owed == port || it.ifindex == ifindex)?;
+        let (_, owed) = owed.find(|(owed, it)| **owed == interface || it.ifindex == ifindex)?;
         let (worker, seconds) = (self.index, owed.since.elapsed().as_secs());
         Some(format!(
             "worker {worker} is not responding and has not released its sockets on {} for \

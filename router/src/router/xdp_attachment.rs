@@ -1,6 +1,6 @@
 //! Attaches an interface at XDP, and chooses its XDP mode and its workers.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Router;
 use super::attached::{AttachedInterface, Attachment};
@@ -10,7 +10,7 @@ use crate::bpf::attach::AttachPoint;
 use crate::error::RouterError;
 use crate::fd_limit;
 use crate::sys::{self, Offload};
-use crate::worker::PortQueues;
+use crate::worker::InterfaceQueues;
 
 /// Returns the reason why XDP cannot serve an underlay interface, if that is known in advance.
 pub fn xdp_obstacle(interface: &str) -> Option<&'static str> {
@@ -25,28 +25,28 @@ impl Router {
     /// Attaches an interface at XDP, with sockets in the best mode available.
     pub(super) fn attach_with_sockets(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         mut new: AttachedInterface,
     ) -> Result<AttachedInterface, RouterError> {
         if new.pod.is_some() {
             new.first_worker = self.worker_with_fewest_pods();
         }
         let mut attached = new.clone();
-        let mut result = self.attach_xsk(port, &mut attached, None);
+        let mut result = self.attach_xsk(interface, &mut attached, None);
         // Zero-copy needs native XDP, and some drivers refuse it only when the program attaches.
         if attached.zero_copy
             && (result.is_err() || attached.attachment == Attachment::AfXdp(XdpMode::Generic))
         {
-            self.detach(port)?;
+            self.detach(interface)?;
             attached = new;
             attached.not_zero_copy = Some("native XDP failed in zero-copy mode".to_owned());
-            result = self.attach_xsk(port, &mut attached, Some(SocketMode::Copy));
+            result = self.attach_xsk(interface, &mut attached, Some(SocketMode::Copy));
         }
         result.map(|()| attached)
     }
 
     pub(super) fn worker_with_fewest_pods(&self) -> usize {
-        let pods = || self.ports.iter().skip(1).flatten();
+        let pods = || self.interfaces.iter().skip(1).flatten();
         let count = |worker: &usize| {
             pods()
                 .filter(|it| it.queues > 0 && it.first_worker == *worker)
@@ -73,10 +73,10 @@ impl Router {
     /// Binds sockets to an interface. Without a `mode`, they get the best mode available.
     pub(super) fn bind_sockets(
         &mut self,
-        port: PortId,
+        endpoint: InterfaceId,
         attached: &mut AttachedInterface,
         mode: Option<SocketMode>,
-    ) -> Result<Vec<Box<PortQueues>>, RouterError> {
+    ) -> Result<Vec<Box<InterfaceQueues>>, RouterError> {
         let interface = &attached.interface.clone();
         let underlay = attached.pod.is_none();
         let channels = self.options.checked_channels(interface, underlay)?;
@@ -99,7 +99,7 @@ impl Router {
             self.workers.bind_zero_copy_or_copy(attached)?
         } else {
             let mode = mode.unwrap_or(SocketMode::Copy);
-            let links = self.workers.bind(port, attached, mode);
+            let links = self.workers.bind(endpoint, attached, mode);
             links.map_err(|e| e.describe(interface))?
         };
         let mut sockets = links.iter().flat_map(|link| &link.queues);
@@ -113,41 +113,49 @@ impl Router {
 
     fn attach_xsk(
         &mut self,
-        port: PortId,
+        interface: InterfaceId,
         attached: &mut AttachedInterface,
         mode: Option<SocketMode>,
     ) -> Result<(), RouterError> {
-        let links = self.bind_sockets(port, attached, mode)?;
-        let result = (self.register(port, attached, links))
+        let links = self.bind_sockets(interface, attached, mode)?;
+        let result = (self.register(interface, attached, links))
             .and_then(|()| self.attach_xdp_program(attached))
-            .and_then(|()| self.attach_tc_program(port, attached));
+            .and_then(|()| self.attach_tc_program(interface, attached));
         if let Err(e) = result {
-            self.unregister(port, attached);
+            self.unregister(interface, attached);
             self.programs.detach(attached.ifindex);
             attached.restore_offloads();
             return Err(e);
         }
         self.track_nat_connections(attached);
         self.programs.remove_stale_on_device(attached.ifindex);
-        self.record_attached(port, attached);
-        if let Err(e) = self.start_admitting(port) {
-            let _ = self.detach(port);
+        self.record_attached(interface, attached);
+        if let Err(e) = self.start_admitting(interface) {
+            let _ = self.detach(interface);
             return Err(e);
         }
-        self.steer_pods_if_underlay(port)
+        self.steer_pods_if_underlay(interface)
     }
 
     /// Lets XDP admit an interface's known flows to the workers. That waits until this agent has
     /// replaced its predecessor's tc program, whose policies apply until then.
-    pub(super) fn start_admitting(&mut self, port: PortId) -> Result<(), RouterError> {
-        let Some(attached) = self.attached(port).filter(|it| it.has_sockets()).cloned() else {
+    pub(super) fn start_admitting(&mut self, interface: InterfaceId) -> Result<(), RouterError> {
+        let Some(attached) = self
+            .attached(interface)
+            .filter(|it| it.has_sockets())
+            .cloned()
+        else {
             return Ok(());
         };
-        self.set_device(port, &attached, self.attached(PortId::UNDERLAY).is_some())?;
+        self.set_device(
+            interface,
+            &attached,
+            self.attached(InterfaceId::UNDERLAY).is_some(),
+        )?;
         let is_own = self
             .programs
             .runs_own_program(AttachPoint::TcIngress, attached.ifindex);
-        self.programs.fast_path.set_has_sockets(port, is_own)
+        self.programs.fast_path.set_has_sockets(interface, is_own)
     }
 
     /// Attaches the XDP program and disables offloads that conflict with it.

@@ -4,13 +4,13 @@ use std::io;
 use std::thread;
 use std::time::Duration;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::{AttachedInterface, Router, RouterOptions, STARTUP_BUSY_TIMEOUT, WorkerPool};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::sys::{self, Channels};
-use crate::worker::{PortQueues, PrivateUmem};
+use crate::worker::{InterfaceQueues, PrivateUmem};
 use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk};
 
 /// The number of XSKMAP slots that are reserved for each pod, and for the underlay. The kernel
@@ -45,8 +45,8 @@ impl BindError {
 impl Router {
     /// Returns whether the interface `port` is attached to the datapath, and its sockets still
     /// suit its number of queues and its MTU.
-    pub fn queues_unchanged(&self, port: PortId) -> bool {
-        let attached = self.attached(port);
+    pub fn queues_unchanged(&self, interface: InterfaceId) -> bool {
+        let attached = self.attached(interface);
         attached.is_some_and(|it| match sys::channels(&it.interface) {
             _ if !it.has_sockets() => true,
             _ if it
@@ -100,11 +100,11 @@ impl WorkerPool {
     /// A worker without a TX queue transmits through its upcall veth.
     pub(super) fn bind(
         &self,
-        port: PortId,
+        endpoint: InterfaceId,
         attached: &AttachedInterface,
         mode: SocketMode,
-    ) -> Result<Vec<Box<PortQueues>>, BindError> {
-        let (underlay, interface) = (port == PortId::UNDERLAY, &attached.interface);
+    ) -> Result<Vec<Box<InterfaceQueues>>, BindError> {
+        let (underlay, interface) = (endpoint == InterfaceId::UNDERLAY, &attached.interface);
         let (most_shared, most_senders) = match mode {
             _ if !underlay => (0, usize::MAX),
             SocketMode::Copy => (SHARED_QUEUES, SHARED_QUEUES),
@@ -128,9 +128,9 @@ impl WorkerPool {
             }
             // A socket on an RX-only queue cannot transmit.
             let senders = own.clone().filter(|it| *it < attached.tx_queues);
-            let mut link = PortQueues {
+            let mut link = InterfaceQueues {
                 senders: senders.count().min(most_senders),
-                ..PortQueues::via_upcall(port)
+                ..InterfaceQueues::via_upcall(endpoint)
             };
             for queue in own {
                 let mut private = None;
@@ -161,7 +161,7 @@ impl WorkerPool {
 }
 
 /// Returns whether a further copy-mode queue of the underlay has not got its private UMEM.
-pub(super) fn lacks_private_umems(link: &PortQueues) -> bool {
+pub(super) fn lacks_private_umems(link: &InterfaceQueues) -> bool {
     link.private.iter().skip(SHARED_QUEUES).any(Option::is_none)
 }
 
@@ -206,7 +206,7 @@ fn retry_while_busy<T>(bind: impl Fn() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// Returns the first XSKMAP slot that is reserved for the interface `port`.
-pub(super) fn first_xsk_slot(port: PortId) -> u32 {
-    let pods_before = u32::from(port.0).checked_sub(1);
+pub(super) fn first_xsk_slot(interface: InterfaceId) -> u32 {
+    let pods_before = u32::from(interface.0).checked_sub(1);
     pods_before.map_or(0, |it| UNDERLAY_QUEUES + it * POD_QUEUES)
 }

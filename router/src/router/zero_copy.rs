@@ -2,7 +2,7 @@
 
 use std::io;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::WorkerPool;
 use super::attached::AttachedInterface;
@@ -11,7 +11,7 @@ use crate::error::RouterError;
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::netlink::generic;
 use crate::sys::{self};
-use crate::worker::PortQueues;
+use crate::worker::InterfaceQueues;
 use crate::xsk::{FillDepth, MAX_DEPTH};
 
 /// The fewest frames for a zero-copy queue. Drivers take frames from the fill ring in bulk.
@@ -46,12 +46,12 @@ impl WorkerPool {
     pub(super) fn bind_zero_copy_or_copy(
         &self,
         attached: &mut AttachedInterface,
-    ) -> Result<Vec<Box<PortQueues>>, RouterError> {
+    ) -> Result<Vec<Box<InterfaceQueues>>, RouterError> {
         let jumbo = has_jumbo_mtu(&attached.interface);
         attached.bound_with_jumbo_mtu = Some(jumbo);
         let wanted = attached.clone();
         let interface = &wanted.interface;
-        let bind = |mode| self.bind(PortId::UNDERLAY, &wanted, mode);
+        let bind = |mode| self.bind(InterfaceId::UNDERLAY, &wanted, mode);
         let queues = (wanted.queues as usize).div_ceil(self.len());
         let frames = FillDepth::new(MAX_DEPTH, queues).guaranteed();
         attached.not_zero_copy = Some(if jumbo {

@@ -1,7 +1,7 @@
 //! Encodes a port ID in the source MAC of frames on the upcall veth.
 
 use viaduct_encap::ethernet;
-use viaduct_fib::{Fib, PortId};
+use viaduct_fib::{Fib, InterfaceId};
 
 /// The first three bytes of the source MAC of every frame on an upcall veth. They form a locally
 /// administered unicast prefix.
@@ -25,36 +25,36 @@ fn source(frame: &mut [u8]) -> Option<&mut [u8; 6]> {
 /// the frame's source MAC with a synthetic MAC that encodes this ID. If the original source MAC was
 /// the sending pod's own MAC, this function restores the original. Otherwise the frame keeps the
 /// synthetic MAC, which differs from the pod's MAC.
-pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<(PortId, u8)> {
+pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<(InterfaceId, u8)> {
     let source = source(frame)?;
     let [a, b, c, flags, high, low] = *source;
     if [a, b, c] != MAC_PREFIX {
         return None;
     }
-    let id = PortId(u16::from_be_bytes([high, low]));
+    let id = InterfaceId(u16::from_be_bytes([high, low]));
     if flags & OWN_MAC_FLAG != 0
-        && let Some(port) = table.port(id)
+        && let Some(interface) = table.interface(id)
     {
-        *source = port.mac.0;
+        *source = interface.mac.0;
     }
     Some((id, flags))
 }
 
 /// Encodes the port ID of the egress interface in a frame's source MAC. The tc program that
 /// receives the frame restores the real source MAC.
-pub(crate) fn encode_target_port(frame: &mut [u8], to: PortId) {
+pub(crate) fn encode_target_port(frame: &mut [u8], to: InterfaceId) {
     encode(frame, to, OWN_MAC_FLAG);
 }
 
 /// Like [`encode_target_port`], for a frame that arrives on `ingress` again.
-pub(crate) fn encode_reinjection(frame: &mut [u8], ingress: PortId) {
+pub(crate) fn encode_reinjection(frame: &mut [u8], ingress: InterfaceId) {
     encode(frame, ingress, REINJECTED_FLAG);
 }
 
-fn encode(frame: &mut [u8], port: PortId, flags: u8) {
+fn encode(frame: &mut [u8], interface: InterfaceId, flags: u8) {
     if let Some(source) = source(frame) {
         let [a, b, c] = MAC_PREFIX;
-        let [high, low] = port.0.to_be_bytes();
+        let [high, low] = interface.0.to_be_bytes();
         *source = [a, b, c, flags, high, low];
     }
 }
@@ -68,11 +68,11 @@ mod tests {
         let (publisher, _) = viaduct_fib::FibPublisher::new();
         let mut frame = [0; 60];
         assert_eq!(decode_source_port(&mut frame, publisher.fib()), None);
-        encode_target_port(&mut frame, PortId(515));
+        encode_target_port(&mut frame, InterfaceId(515));
         assert_eq!(frame.get(6..12), Some(&[2, 0x76, 0x64, 1, 2, 3][..]));
         assert_eq!(
             decode_source_port(&mut frame, publisher.fib()),
-            Some((PortId(515), OWN_MAC_FLAG))
+            Some((InterfaceId(515), OWN_MAC_FLAG))
         );
         assert_eq!(decode_source_port(&mut frame[..11], publisher.fib()), None);
     }

@@ -1,6 +1,6 @@
 //! Runs a batch of received packets through the forwarding pipeline.
 
-use viaduct_fib::{Fib, PortId};
+use viaduct_fib::{Fib, InterfaceId};
 
 use super::PREFETCH_BATCH;
 use super::exceptions::{DeferredWork, ExceptionQueue};
@@ -28,7 +28,7 @@ impl BatchContext<'_> {
     /// many of them were deferred for handling after the hot loop.
     #[inline]
     pub(super) fn forward(&mut self, link: usize, queue: usize, limit: usize) -> (usize, usize) {
-        let Some(ingress) = self.io.port(link) else {
+        let Some(ingress) = self.io.interface(link) else {
             return (0, 0);
         };
         let (io, ahead) = (&mut *self.io, &mut *self.ahead);
@@ -58,9 +58,9 @@ impl BatchContext<'_> {
 
     /// Forwards the first `count` received packets, which must all come from `ingress`.
     #[inline]
-    pub(super) fn forward_from(&mut self, ingress: PortId, count: usize) -> (usize, usize) {
+    pub(super) fn forward_from(&mut self, ingress: InterfaceId, count: usize) -> (usize, usize) {
         let (io, ahead, exceptions) = (&mut *self.io, &mut *self.ahead, &mut *self.exceptions);
-        if ingress == PortId::UNDERLAY {
+        if ingress == InterfaceId::UNDERLAY {
             let pipeline = underlay_pipeline(self.table, self.state, self.tick);
             forward_all(pipeline, io, ahead, count, exceptions)
         } else {

@@ -2,7 +2,7 @@
 //! never blocks: if the sample queue is full, the sample is discarded and counted as lost.
 
 use crossbeam::queue::ArrayQueue;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use crate::counters::Counter;
 use crate::drop_reason::DropReason;
@@ -18,7 +18,7 @@ const SNAP_LEN: usize = 160;
 #[derive(Clone, Copy, Debug)]
 pub struct DropSample {
     /// The ID of the interface on which the packet arrived.
-    pub ingress: PortId,
+    pub ingress: InterfaceId,
     /// The reason why the packet was dropped or passed to the kernel.
     pub reason: DropReason,
     /// Whether the packet was punted to the kernel instead of dropped.
@@ -69,7 +69,13 @@ impl Default for DropSampleQueue {
 impl DropSampleQueue {
     /// Queues a sample of the packet if there is room. Never allocates or blocks.
     #[cold]
-    pub(super) fn record(&self, ingress: PortId, reason: DropReason, punted: bool, packet: &[u8]) {
+    pub(super) fn record(
+        &self,
+        ingress: InterfaceId,
+        reason: DropReason,
+        punted: bool,
+        packet: &[u8],
+    ) {
         if self.samples.is_full() {
             self.lost.add(1);
             return;

@@ -1,7 +1,7 @@
 //! Sends the followers of a flow that moves to the fast path
 //! (`router/bpf/workers/flow_handover.h`).
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Worker;
 use super::batch::BatchContext;
@@ -30,8 +30,8 @@ impl Worker {
         count
     }
 
-    fn forward_backlog(&mut self, port: PortId, tick: Tick) {
-        let link = self.io.link_index(port);
+    fn forward_backlog(&mut self, interface: InterfaceId, tick: Tick) {
+        let link = self.io.link_index(interface);
         let Some(link) = link.filter(|it| !self.io.is_upcall(*it)) else {
             return;
         };
@@ -48,7 +48,7 @@ impl Worker {
     }
 
     /// Forwards the leading followers from `ingress`, and returns how many were awaited.
-    fn forward_run(&mut self, ingress: PortId, tick: Tick) -> u32 {
+    fn forward_run(&mut self, ingress: InterfaceId, tick: Tick) -> u32 {
         let table = self.reader.load();
         let mut batch = BatchContext {
             io: &mut self.io,

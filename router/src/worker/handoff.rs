@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use crossbeam::queue::ArrayQueue;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use crate::counters::WorkerCounters;
 use crate::drop_reason::DropReason;
@@ -30,8 +30,8 @@ const SENDERS: usize = 4;
 pub(crate) struct HandoffPacket {
     buffer: Box<[u8]>,
     len: usize,
-    pub(super) ingress: PortId,
-    pub(super) egress: PortId,
+    pub(super) ingress: InterfaceId,
+    pub(super) egress: InterfaceId,
     /// Index of the worker that owns the buffer.
     owner: usize,
 }
@@ -109,8 +109,8 @@ impl Mailbox {
     pub(crate) fn abandon(&self, counters: &WorkerCounters) {
         while let Some(handed) = self.arrived.pop() {
             counters.taken_over.add(1);
-            if let Some(port) = counters.ports.get(usize::from(handed.ingress.0)) {
-                port.drop(DropReason::UnknownPort);
+            if let Some(interface) = counters.interfaces.get(usize::from(handed.ingress.0)) {
+                interface.drop(DropReason::UnknownPort);
             }
         }
     }
@@ -154,8 +154,8 @@ impl Handoff {
         &mut self,
         to: usize,
         packet: &[u8],
-        ingress: PortId,
-        egress: PortId,
+        ingress: InterfaceId,
+        egress: InterfaceId,
     ) -> bool {
         let (Some(own), Some(other)) = (self.own(), self.mailboxes.get(to)) else {
             return false;
@@ -271,10 +271,10 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::counters::port_totals;
+    use crate::counters::interface_totals;
 
     const BYTES: usize = JUMBO_BUFFER_SIZE as usize;
-    const POD: PortId = PortId(3);
+    const POD: InterfaceId = InterfaceId(3);
 
     fn pair(buffers: usize, room: usize) -> (Handoff, Handoff, Arc<[Mailbox]>) {
         let mailbox = || Mailbox::new(buffers, room).expect("a mailbox");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     fn give(from: &mut Handoff, to: usize, packet: &[u8]) -> bool {
-        from.send(to, packet, POD, PortId::UNDERLAY)
+        from.send(to, packet, POD, InterfaceId::UNDERLAY)
     }
 
     fn empty_buffers(all: &[Mailbox], worker: usize) -> usize {
@@ -302,7 +302,10 @@ mod tests {
             for n in 0..4u8 {
                 let handed = b.take().expect("a packet");
                 assert_eq!(handed.packet(), [round, n, 7]);
-                assert_eq!((handed.ingress, handed.egress), (POD, PortId::UNDERLAY));
+                assert_eq!(
+                    (handed.ingress, handed.egress),
+                    (POD, InterfaceId::UNDERLAY)
+                );
                 b.recycle(handed);
             }
             assert!(b.take().is_none());
@@ -407,7 +410,7 @@ mod tests {
         assert!(give(&mut a, 1, &[1]) && give(&mut a, 1, &[2]));
         let counters = WorkerCounters::new(4);
         all[1].abandon(&counters);
-        let pod = port_totals(std::iter::once(&counters), usize::from(POD.0));
+        let pod = interface_totals(std::iter::once(&counters), usize::from(POD.0));
         assert_eq!(pod.drops, [(DropReason::UnknownPort, 2)]);
     }
 

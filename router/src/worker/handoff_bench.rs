@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::handoff::{Handoff, mailboxes};
 
@@ -39,7 +39,8 @@ impl HandoffPair {
         mut frames: impl Iterator<Item = &'a mut [u8]>,
     ) -> usize {
         for packet in packets {
-            self.sender.send(1, packet, PortId(1), PortId::UNDERLAY);
+            self.sender
+                .send(1, packet, InterfaceId(1), InterfaceId::UNDERLAY);
         }
         self.sender.wake();
         let mut passed = 0usize;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::event::{Timespec, epoll};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::batch::{BatchContext, apply_verdict};
 use super::io::{ReceivedPacket, WorkerIo};
@@ -79,7 +79,7 @@ impl MemifLinks {
             let new = self.inbox.links.pop();
             for receiver in self.receivers.extract_if(.., |it| it.is_closed()) {
                 self.changes = self.changes.wrapping_add(1);
-                if let Some(sender) = io.remove_memif(receiver.port.config.port) {
+                if let Some(sender) = io.remove_memif(receiver.interface.config.interface) {
                     MemifLink { receiver, sender }.give_back();
                 }
             }
@@ -105,8 +105,10 @@ impl MemifLinks {
             return 0;
         };
         let ready = events.iter().filter_map(|event| {
-            let port = PortId({ event.data }.u64().try_into().ok()?);
-            self.receivers.iter().find(|it| it.port.config.port == port)
+            let interface = InterfaceId({ event.data }.u64().try_into().ok()?);
+            self.receivers
+                .iter()
+                .find(|it| it.interface.config.interface == interface)
         });
         ready
             .map(|link| (0..BATCH).map_while(|_| read_tap(link, io)).count())
@@ -134,7 +136,7 @@ impl MemifLinks {
             link.pause = pause;
             return Some(BATCH);
         }
-        let (start, port) = (sys::now(), link.port.config.port);
+        let (start, interface) = (sys::now(), link.interface.config.interface);
         link.leases
             .begin_batch(start, batch.table.epoch().wrapping_add(self.changes));
         let (rings, mut packets, mut calls) = (link.rings.len(), 0usize, 0usize);
@@ -148,16 +150,16 @@ impl MemifLinks {
                 && let Some(ring) = self.receivers.get_mut(index)?.rings.get_mut(ring)
                 && ring.available() > 0
             {
-                packets = packets.saturating_add(self.staging.fill(ring, port, batch.io));
-                let more = match port {
-                    PortId::UNDERLAY => self.dispatch::<FromUnderlay>(index, batch),
+                packets = packets.saturating_add(self.staging.fill(ring, interface, batch.io));
+                let more = match interface {
+                    InterfaceId::UNDERLAY => self.dispatch::<FromUnderlay>(index, batch),
                     _ => self.dispatch::<FromPod>(index, batch),
                 };
                 calls = calls.saturating_add(more?);
             }
         }
         let link = self.receivers.get_mut(index)?;
-        link.port.rx_packets.fetch_add(packets as u64, Relaxed);
+        link.interface.rx_packets.fetch_add(packets as u64, Relaxed);
         for ring in &mut link.rings {
             ring.release();
         }
@@ -174,11 +176,15 @@ impl MemifLinks {
         batch: &mut BatchContext<'_>,
     ) -> Option<usize> {
         let mut link = &mut **self.receivers.get_mut(index)?;
-        let (port, requests, mut calls) = (link.port.config.port, link.leases.requests, 0usize);
+        let (interface, requests, mut calls) = (
+            link.interface.config.interface,
+            link.leases.requests,
+            0usize,
+        );
         self.staging.look_up::<S>(&link.leases);
-        while let Some(missed) = self
-            .staging
-            .take_shortcuts::<S>(&mut link.leases, port, batch.io)
+        while let Some(missed) =
+            self.staging
+                .take_shortcuts::<S>(&mut link.leases, interface, batch.io)
         {
             let Some(ordinary) = forward_leased::<S>(link, missed, batch) else {
                 continue;
@@ -203,7 +209,7 @@ fn forward_leased<S: IngressSide>(
     mut received: ReceivedPacket,
     batch: &mut BatchContext<'_>,
 ) -> Option<ReceivedPacket> {
-    let (io, port) = (&mut *batch.io, received.ingress);
+    let (io, interface) = (&mut *batch.io, received.ingress);
     let grant = io.edit(&mut received.packet, |frame| {
         let grant = link.leases.admit::<S>(frame);
         link.learn_mac(frame.packet());
@@ -213,8 +219,8 @@ fn forward_leased<S: IngressSide>(
     let Some(Some(grant)) = grant else {
         return Some(received);
     };
-    io.count_received(port, &received.packet);
-    let mut pipeline = Pipeline::<S>::new(batch.table, batch.state, port, batch.tick);
+    io.count_received(interface, &received.packet);
+    let mut pipeline = Pipeline::<S>::new(batch.table, batch.state, interface, batch.tick);
     let verdict = io.edit(&mut received.packet, |frame| {
         let prefetched = pipeline.prefetch(frame);
         let verdict = match grant.admission {
@@ -234,30 +240,30 @@ fn forward_leased<S: IngressSide>(
 /// Answers ARP and NDP, and passes any other frame to the ordinary path, which counts it.
 #[inline(never)]
 fn send_ordinary(link: &MemifReceiver, mut received: ReceivedPacket, io: &mut WorkerIo) {
-    let (port, packet) = (received.ingress, &mut received.packet);
+    let (interface, packet) = (received.ingress, &mut received.packet);
     let reply = io.edit(packet, |frame| {
-        answer_neighbour_request(frame, &link.port.config)
+        answer_neighbour_request(frame, &link.interface.config)
     });
     if reply.flatten().is_some() {
-        io.count_received(port, packet);
-        io.send(port, received);
+        io.count_received(interface, packet);
+        io.send(interface, received);
     } else if io.edit(packet, |frame| link.send_ordinary(frame.packet())) == Some(true) {
         io.release(received.packet);
     } else {
-        io.count_received(port, packet);
+        io.count_received(interface, packet);
         let is_runt = (packet.len as usize) < viaduct_encap::ethernet::HEADER_LEN;
         let reason = if is_runt {
             DropReason::Malformed
         } else {
             DropReason::PuntFailed
         };
-        io.drop_packet(port, reason, received.packet);
+        io.drop_packet(interface, reason, received.packet);
     }
 }
 
 /// Moves one frame from the ordinary path to the client. Returns `None` if none waits.
 fn read_tap(link: &MemifReceiver, io: &mut WorkerIo) -> Option<()> {
-    let pod = &link.port.config;
+    let pod = &link.interface.config;
     let mut packet = io.empty_packet(usize::MAX)?;
     let is_for_pod = io.edit(&mut packet, |frame| {
         let len = (&*link.tap).read(frame.packet_and_tailroom()).ok()?;
@@ -269,7 +275,7 @@ fn read_tap(link: &MemifReceiver, io: &mut WorkerIo) -> Option<()> {
         )
     });
     if is_for_pod == Some(Some(true)) {
-        io.deliver_ordinary(pod.port, &mut packet);
+        io.deliver_ordinary(pod.interface, &mut packet);
     }
     io.release(packet);
     is_for_pod.flatten().map(drop)

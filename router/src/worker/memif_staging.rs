@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::PREFETCH_BATCH;
 use super::io::{ReceivedPacket, WorkerIo};
@@ -52,7 +52,7 @@ impl Staging {
 
     /// Copies the next packets from a ring, and returns their number.
     #[inline(never)]
-    pub(super) fn fill(&mut self, ring: &mut Ring, port: PortId, io: &WorkerIo) -> usize {
+    pub(super) fn fill(&mut self, ring: &mut Ring, interface: InterfaceId, io: &WorkerIo) -> usize {
         self.packets.clear();
         self.done = 0;
         let (mut count, mut start) = (0, HEADROOM);
@@ -70,8 +70,8 @@ impl Staging {
                     });
                     start += len.next_multiple_of(CACHE_LINE) + HEADROOM;
                 }
-                Some(_) => reject(io, port, DropReason::TooBig, room),
-                None => reject(io, port, DropReason::MemifBadDescriptor, &[]),
+                Some(_) => reject(io, interface, DropReason::TooBig, room),
+                None => reject(io, interface, DropReason::MemifBadDescriptor, &[]),
             }
         }
         count
@@ -90,27 +90,28 @@ impl Staging {
     pub(super) fn take_shortcuts<S: IngressSide>(
         &mut self,
         leases: &mut Leases,
-        ingress: PortId,
+        ingress: InterfaceId,
         io: &mut WorkerIo,
     ) -> Option<ReceivedPacket> {
         loop {
-            let (first, mut next, mut bytes, mut run_port) = (self.done, self.done, 0, ingress);
+            let (first, mut next, mut bytes, mut run_interface) =
+                (self.done, self.done, 0, ingress);
             while let Some(packet) = self.packets.get_mut(next)
                 && let Range { start, end } = packet.range
                 && let Some(mut frame) = Frame::new(&mut self.bytes.0, start, end - start)
-                && let Some(Egress { port, ring }) =
+                && let Some(Egress { interface, ring }) =
                     leases.take_shortcut::<S>(packet.slot, &mut frame)
             {
                 bytes += end - start;
                 (packet.range, packet.ring) = (frame.start()..frame.start() + frame.len(), ring);
-                if port != run_port {
-                    self.send_run(next, ingress, run_port, io);
-                    run_port = port;
+                if interface != run_interface {
+                    self.send_run(next, ingress, run_interface, io);
+                    run_interface = interface;
                 }
                 next += 1;
             }
             count_received(io, ingress, next - first, bytes);
-            self.send_run(next, ingress, run_port, io);
+            self.send_run(next, ingress, run_interface, io);
             let missed = self.bytes.0.get(self.packets.get(next)?.range.clone())?;
             self.done += 1;
             match to_umem(missed, ingress, io) {
@@ -125,8 +126,8 @@ impl Staging {
     fn send_run(
         &mut self,
         end: usize,
-        ingress: PortId,
-        to: PortId,
+        ingress: InterfaceId,
+        to: InterfaceId,
         io: &mut WorkerIo,
     ) -> Option<()> {
         let run = self
@@ -165,7 +166,7 @@ impl Staging {
     }
 }
 
-fn to_umem(bytes: &[u8], ingress: PortId, io: &mut WorkerIo) -> Option<ReceivedPacket> {
+fn to_umem(bytes: &[u8], ingress: InterfaceId, io: &mut WorkerIo) -> Option<ReceivedPacket> {
     let mut packet = io.empty_packet(bytes.len())?;
     io.edit(&mut packet, |frame| frame.append(bytes));
     Some(ReceivedPacket {
@@ -176,23 +177,23 @@ fn to_umem(bytes: &[u8], ingress: PortId, io: &mut WorkerIo) -> Option<ReceivedP
     })
 }
 
-fn count_received(io: &WorkerIo, port: PortId, packets: usize, bytes: usize) {
-    if let Some(counters) = io.counters(port) {
+fn count_received(io: &WorkerIo, interface: InterfaceId, packets: usize, bytes: usize) {
+    if let Some(counters) = io.counters(interface) {
         counters.rx_packets.add(packets as u64);
         counters.rx_bytes.add(bytes as u64);
     }
 }
 
 #[cold]
-fn count_drop(io: &WorkerIo, port: PortId, reason: DropReason, frame: &[u8]) {
-    if let Some(counters) = io.counters(port) {
+fn count_drop(io: &WorkerIo, interface: InterfaceId, reason: DropReason, frame: &[u8]) {
+    if let Some(counters) = io.counters(interface) {
         counters.drop(reason);
     }
-    io.shared.drops.record(port, reason, false, frame);
+    io.shared.drops.record(interface, reason, false, frame);
 }
 
 #[cold]
-fn reject(io: &WorkerIo, port: PortId, reason: DropReason, frame: &[u8]) {
-    count_received(io, port, 1, frame.len());
-    count_drop(io, port, reason, frame);
+fn reject(io: &WorkerIo, interface: InterfaceId, reason: DropReason, frame: &[u8]) {
+    count_received(io, interface, 1, frame.len());
+    count_drop(io, interface, reason, frame);
 }

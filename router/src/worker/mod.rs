@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam::queue::ArrayQueue;
-use viaduct_fib::{FibReader, PortId};
+use viaduct_fib::{FibReader, InterfaceId};
 
 use self::batch::BatchContext;
 use self::drop_samples::DropSampleQueue;
@@ -33,7 +33,7 @@ pub(crate) use self::handoff::{Mailbox, mailboxes};
 pub use self::handoff_bench::HandoffPair;
 use self::idle::{IdleAction, IdlePolicy};
 use self::io::{BatchSummary, ReceivedPacket, WorkerIo};
-pub(crate) use self::io::{PortQueues, PrivateUmem};
+pub(crate) use self::io::{InterfaceQueues, PrivateUmem};
 use self::memif::MemifLinks;
 use crate::bpf::WorkerHeartbeat;
 use crate::counters::WorkerCounters;
@@ -71,10 +71,10 @@ const MAX_SLEEP: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) enum WorkerRequest {
     /// Add a port. If the worker has it already, it returns the old queues.
-    Add(Box<PortQueues>),
-    Remove(PortId),
+    Add(Box<InterfaceQueues>),
+    Remove(InterfaceId),
     /// Reclaim the frames of a removed port, whose sockets are now closed.
-    Reclaim(PortId),
+    Reclaim(InterfaceId),
     /// Panic on purpose, for tests.
     #[cfg(debug_assertions)]
     Panic,
@@ -84,7 +84,7 @@ pub(crate) enum WorkerRequest {
 #[derive(Debug)]
 pub(crate) enum WorkerReply {
     Added,
-    Removed(Option<Box<PortQueues>>),
+    Removed(Option<Box<InterfaceQueues>>),
     Reclaimed,
 }
 
@@ -126,8 +126,8 @@ pub(crate) struct Worker {
 
 /// Returns the port ID of the upcall veth, through which the tc programs pass packets to a worker.
 /// That veth has the highest port ID. `ports` is the total number of port IDs.
-pub(crate) fn upcall_port_id(ports: usize) -> PortId {
-    PortId(u16::try_from(ports.saturating_sub(1)).unwrap_or(u16::MAX))
+pub(crate) fn upcall_interface_id(interfaces: usize) -> InterfaceId {
+    InterfaceId(u16::try_from(interfaces.saturating_sub(1)).unwrap_or(u16::MAX))
 }
 
 pub(crate) struct WorkerParts {
@@ -139,7 +139,7 @@ pub(crate) struct WorkerParts {
     pub(crate) area: FrameArena,
     pub(crate) frames: Vec<FrameId>,
     /// Number of port IDs, including the upcall veth's.
-    pub(crate) ports: usize,
+    pub(crate) interfaces: usize,
     /// Capacity of the flow cache.
     pub(crate) flows: usize,
     pub(crate) tun: Arc<Tun>,
@@ -147,7 +147,7 @@ pub(crate) struct WorkerParts {
     pub(crate) adaptive: bool,
     /// How long the worker sleeps between batches at high packet rates, so that packets accumulate.
     /// Applies only to adaptive workers, which do not busy-poll.
-    pub(crate) gather: Duration,
+    pub(crate) batch_delay: Duration,
     pub(crate) heartbeat_timeout: Duration,
 }
 
@@ -160,18 +160,18 @@ impl Worker {
                 parts.shared,
                 parts.area,
                 parts.frames,
-                parts.ports,
-                upcall_port_id(parts.ports),
+                parts.interfaces,
+                upcall_interface_id(parts.interfaces),
                 handoff,
             ),
             epoch: u64::MAX,
             reader: parts.reader,
-            exceptions: ExceptionQueue::new(parts.ports, parts.tun, parts.index),
+            exceptions: ExceptionQueue::new(parts.interfaces, parts.tun, parts.index),
             state: WorkerState::new(parts.flows),
             ahead: Vec::with_capacity(PREFETCH_BATCH),
             heartbeat: parts.heartbeat,
             heartbeat_timeout: parts.heartbeat_timeout,
-            idle_policy: IdlePolicy::new(parts.adaptive, parts.gather),
+            idle_policy: IdlePolicy::new(parts.adaptive, parts.batch_delay),
             first: 0,
         }
     }
@@ -330,22 +330,22 @@ impl Worker {
             worked = true;
             let reply = match message {
                 WorkerRequest::Add(link) => {
-                    let previous = self.io.link_index(link.port).map(|_| {
-                        self.drain(link.port, tick);
-                        self.io.remove(link.port)
+                    let previous = self.io.link_index(link.interface).map(|_| {
+                        self.drain(link.interface, tick);
+                        self.io.remove(link.interface)
                     });
                     self.io.add(link);
                     self.epoch = u64::MAX;
                     previous.map_or(WorkerReply::Added, WorkerReply::Removed)
                 }
-                WorkerRequest::Remove(port) => {
+                WorkerRequest::Remove(interface) => {
                     // Send the last packets that other workers have handed off for the port.
                     self.io.receive_handoffs();
-                    self.drain(port, tick);
-                    WorkerReply::Removed(self.io.remove(port))
+                    self.drain(interface, tick);
+                    WorkerReply::Removed(self.io.remove(interface))
                 }
-                WorkerRequest::Reclaim(port) => {
-                    self.io.reclaim(port);
+                WorkerRequest::Reclaim(interface) => {
+                    self.io.reclaim(interface);
                     self.publish_counters();
                     WorkerReply::Reclaimed
                 }
@@ -364,10 +364,13 @@ impl Worker {
     /// `port` is the underlay, every port is drained. The reason is that removing the underlay also
     /// steers the pods' traffic to the kernel, and many of the pods' queued packets must leave
     /// through the underlay.
-    fn drain(&mut self, port: PortId, tick: Tick) {
+    fn drain(&mut self, interface: InterfaceId, tick: Tick) {
         for link in 0..self.io.link_count() {
-            let own = [self.io.link_index(port), self.io.io_link_index(port)];
-            if port == PortId::UNDERLAY || own.contains(&Some(link)) {
+            let own = [
+                self.io.link_index(interface),
+                self.io.io_link_index(interface),
+            ];
+            if interface == InterfaceId::UNDERLAY || own.contains(&Some(link)) {
                 self.drain_link(link, tick);
             }
         }

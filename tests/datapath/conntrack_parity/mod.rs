@@ -183,7 +183,7 @@ fn compare(mode: TestAttachMode, prepare: fn(&mut TestAgent)) -> Rig {
     println!("PROPTEST_RNG_SEED={seed}");
     let scripts = script::generate(seed);
     let setup = AgentSetup {
-        hooks: Some(mode),
+        attach_mode: Some(mode),
         ..AgentSetup::default()
     };
     let mut rig = Rig::start(&setup, seed, &scripts);
@@ -220,13 +220,13 @@ fn compare(mode: TestAttachMode, prepare: fn(&mut TestAgent)) -> Rig {
 /// from the servers.
 fn compare_and_count(mode: TestAttachMode) -> [u64; 2] {
     let rig = compare(mode, |_| {});
-    let ports = ["veth-web", "veth-vault"].map(|it| rig.viaduct.agents[SERVER].port(it));
+    let interfaces = ["veth-web", "veth-vault"].map(|it| rig.viaduct.agents[SERVER].interface(it));
     [
-        ports
+        interfaces
             .iter()
             .map(|it| it.fast_path.forwarded.rx_packets)
             .sum(),
-        ports.iter().map(|it| it.workers.rx_packets).sum(),
+        interfaces.iter().map(|it| it.workers.rx_packets).sum(),
     ]
 }
 
@@ -330,7 +330,7 @@ fn an_rst_shortens_the_timeout_only_if_it_may_be_genuine() {
     });
     let scripts: Vec<_> = scripts.collect();
     let setup = AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         ..AgentSetup::default()
     };
     let rig = Rig::start(&setup, 0, &scripts);

@@ -12,7 +12,7 @@ const NAME: &str = "by-command";
 
 fn setup() -> AgentSetup<'static> {
     AgentSetup {
-        hooks: Some(TestAttachMode::FastPath),
+        attach_mode: Some(TestAttachMode::FastPath),
         workers: LONG_HEARTBEAT,
         more: MEMIF_CONFIG,
         ..AgentSetup::default()

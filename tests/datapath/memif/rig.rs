@@ -45,9 +45,9 @@ impl<const NODES: usize> Rig<NODES> {
         runtime_config: impl Fn(&str) -> Value,
     ) -> Self {
         let setup = AgentSetup {
-            hooks: Some(mode),
+            attach_mode: Some(mode),
             workers: &format!("{LONG_HEARTBEAT}\ncount = {workers}"),
-            slow_path: "masquerade = true",
+            kernel_fallback: "masquerade = true",
             more: &format!("services = true\n{MEMIF_CONFIG}[metrics]\nlisten = ['127.0.0.1:7951']"),
             ..AgentSetup::default()
         };

@@ -7,15 +7,15 @@ use std::net::{IpAddr, Ipv6Addr};
 use viaduct_encap::ecn::Dscp;
 use viaduct_encap::{MacAddr, OuterHeaders, Tunnel, TunnelParams, Vni, VtepMacs};
 use viaduct_fib::{
-    BandwidthLimits, FibPublisher, FibReader, FibUpdate, NetworkId, NextHop, NextHopState, Port,
-    PortId,
+    BandwidthLimits, FibPublisher, FibReader, FibUpdate, InterfaceId, NetworkId, NextHop,
+    NextHopState, PodInterface,
 };
 use viaduct_router::{
     BpfTestRunner, ClusterPrefix, FastPathMode, ObservabilityLevel, TestProgram, TestRunVerdict,
     Verdict, explain,
 };
 
-use crate::fixture::{PORT, updates, vtep_mac};
+use crate::fixture::{INTERFACE, updates, vtep_mac};
 use crate::forward::{FrameOrigin, FuzzInput, decide};
 
 /// The ifindex of the loopback interface, on which test frames appear to arrive.
@@ -23,7 +23,7 @@ pub(crate) const LOOPBACK: u32 = 1;
 /// An arbitrary ifindex for the underlay interface, different from the loopback interface's.
 const UNDERLAY: u32 = 2;
 /// The interface ID of a second local pod.
-pub(crate) const SECOND_POD: PortId = PortId(2);
+pub(crate) const SECOND_POD: InterfaceId = InterfaceId(2);
 pub(crate) const SECOND_POD_IFINDEX: u32 = 3;
 const UDP_PORT: u16 = 8472;
 const ETHERNET: usize = 14;
@@ -52,7 +52,7 @@ impl FuzzNode {
         agentless: bool,
     ) -> Self {
         let (mut publisher, readers) = FibPublisher::new();
-        let settled = &mut trial.fast_path;
+        let fast_path = &mut trial.fast_path;
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
         // Without an agent, the programs look up interfaces in the kernel, so those must exist.
         let [underlay, beside_it] = if agentless {
@@ -60,11 +60,11 @@ impl FuzzNode {
         } else {
             [UNDERLAY, SECOND_POD_IFINDEX]
         };
-        settled.set_underlay(underlay, mac).expect("written");
-        settled.set_link(SECOND_POD, beside_it).expect("written");
-        settled.set_link(PORT, LOOPBACK).expect("written");
+        fast_path.set_underlay(underlay, mac).expect("written");
+        fast_path.set_link(SECOND_POD, beside_it).expect("written");
+        fast_path.set_link(INTERFACE, LOOPBACK).expect("written");
         for update in updates.into_iter().chain(second_pod()) {
-            settled.apply(&update).expect("written");
+            fast_path.apply(&update).expect("written");
             publisher.apply(update).expect("sound");
         }
         publisher.publish().expect("nobody reads yet");
@@ -91,8 +91,8 @@ impl FuzzNode {
 impl FuzzNode {
     /// Returns whether this node should process a frame. That is the case if the frame comes from a
     /// pod, or if the frame's outer destination address belongs to this node.
-    fn is_for_this_node(&self, ingress: PortId, wire: &[u8]) -> bool {
-        ingress != PortId::UNDERLAY
+    fn is_for_this_node(&self, ingress: InterfaceId, wire: &[u8]) -> bool {
+        ingress != InterfaceId::UNDERLAY
             || OuterHeaders::parse(wire).is_ok_and(|outer| outer.dst == self.own)
     }
 }
@@ -103,9 +103,9 @@ fn second_pod() -> [FibUpdate; 3] {
     let address = |text: &str| FibUpdate::PutLocal {
         network,
         address: text.parse().expect("an address"),
-        port: SECOND_POD,
+        interface: SECOND_POD,
     };
-    let port = Port {
+    let interface = PodInterface {
         network,
         mac: MacAddr([2, 0, 0, 0, 2, 3]),
         gateway_mac: MacAddr([2, 0, 0, 0, 2, 4]),
@@ -115,9 +115,9 @@ fn second_pod() -> [FibUpdate; 3] {
         limits: BandwidthLimits::default(),
     };
     [
-        FibUpdate::PutPort {
+        FibUpdate::PutInterface {
             id: SECOND_POD,
-            port,
+            interface,
         },
         address("10.244.1.3"),
         address("fd00:10:244:1::3"),
@@ -252,9 +252,9 @@ impl FastPathChecker {
     }
 }
 
-pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRunVerdict {
+pub(crate) fn check(node: &mut FuzzNode, ingress: InterfaceId, wire: &[u8]) -> TestRunVerdict {
     let program = match ingress {
-        PORT => TestProgram::Pod,
+        INTERFACE => TestProgram::Pod,
         _ => TestProgram::Underlay,
     };
     // The kernel refuses to run a program on less than an Ethernet header plus, for tc, the IP
@@ -277,13 +277,13 @@ pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRu
     match &tried {
         TestRunVerdict::Passed => {}
         TestRunVerdict::Dropped => panic!("a hook drops nothing"),
-        TestRunVerdict::Forwarded(port, sent) => {
-            assert_eq!(Verdict::Send(*port), worker.verdict);
+        TestRunVerdict::Forwarded(interface, sent) => {
+            assert_eq!(Verdict::Send(*interface), worker.verdict);
             assert_eq!(sent.len(), worker.sent.len());
             let mut differ = (0..).zip(sent.iter().zip(&worker.sent));
             let same = if worker.finished {
                 // On the fast path, the kernel completes the checksum later.
-                let at = checksum_offset(sent, *port);
+                let at = checksum_offset(sent, *interface);
                 differ.all(|(n, (a, b))| a == b || (at..at + 2).contains(&n))
             } else {
                 differ.all(|(_, (a, b))| a == b)
@@ -295,10 +295,10 @@ pub(crate) fn check(node: &mut FuzzNode, ingress: PortId, wire: &[u8]) -> TestRu
 }
 
 /// Returns the offset of the transport checksum in a frame that is sent on the interface `port`.
-pub(crate) fn checksum_offset(frame: &[u8], port: PortId) -> usize {
-    let ip = match (port, frame[12]) {
-        (PortId::UNDERLAY, 0x86) => 84,
-        (PortId::UNDERLAY, _) => 64,
+pub(crate) fn checksum_offset(frame: &[u8], interface: InterfaceId) -> usize {
+    let ip = match (interface, frame[12]) {
+        (InterfaceId::UNDERLAY, 0x86) => 84,
+        (InterfaceId::UNDERLAY, _) => 64,
         _ => ETHERNET,
     };
     let (header, protocol) = if frame[ip] >> 4 == 4 {
@@ -313,15 +313,18 @@ pub(crate) fn checksum_offset(frame: &[u8], port: PortId) -> usize {
 mod tests {
     use super::*;
 
-    /// Builds a UDP datagram from the pod on the interface [`PORT`] to the pod on the interface
+    /// Builds a UDP datagram from the pod on the interface [`INTERFACE`] to the pod on the interface
     /// [`SECOND_POD`].
     fn datagram(updates: &[FibUpdate]) -> Vec<u8> {
-        let port = updates.iter().find_map(|update| match update {
-            FibUpdate::PutPort { id: PORT, port } => Some(*port),
+        let interface = updates.iter().find_map(|update| match update {
+            FibUpdate::PutInterface {
+                id: INTERFACE,
+                interface,
+            } => Some(*interface),
             _ => None,
         });
-        let port = port.expect("the pod's port");
-        let mut frame = [port.gateway_mac.0, port.mac.0].concat();
+        let interface = interface.expect("the pod's port");
+        let mut frame = [interface.gateway_mac.0, interface.mac.0].concat();
         frame.extend([8, 0]);
         let mut ip = [
             0x45, 0, 0, 28, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 244, 1, 2, 10, 244, 1, 3,

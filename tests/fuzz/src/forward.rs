@@ -7,14 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use etherparse::{Ipv4Extensions, PacketBuilder, SlicedPacket, TransportSlice};
 use ipnet::IpNet;
 use viaduct_encap::icmp::IcmpError;
-use viaduct_fib::{FibPublisher, FibReader, NetworkId, PortId};
+use viaduct_fib::{FibPublisher, FibReader, InterfaceId, NetworkId};
 use viaduct_router::{
     Exception, Frame, Tick, Verdict, WorkerState, explain, forward, originate, prepare_fragments,
     reply_with_icmp_error,
 };
 
 use crate::decode::{self, DecodedFrame};
-use crate::fixture::{GATEWAY, HEADROOM, POD, PORT, node, vtep_mac};
+use crate::fixture::{GATEWAY, HEADROOM, INTERFACE, POD, node, vtep_mac};
 
 /// The size of a UMEM chunk.
 const CHUNK: usize = 4096;
@@ -91,10 +91,10 @@ impl FuzzInput {
     }
 
     /// Returns the ID of the interface on which the frame arrives.
-    pub const fn ingress(&self) -> PortId {
+    pub const fn ingress(&self) -> InterfaceId {
         match self.side {
-            FrameOrigin::Pod => PORT,
-            FrameOrigin::Underlay | FrameOrigin::Tunnel(_) => PortId::UNDERLAY,
+            FrameOrigin::Pod => INTERFACE,
+            FrameOrigin::Underlay | FrameOrigin::Tunnel(_) => InterfaceId::UNDERLAY,
         }
     }
 
@@ -224,7 +224,7 @@ pub(crate) struct WorkerOutcome {
 }
 
 /// Forwards a frame from `ingress` with a fresh worker state.
-pub(crate) fn decide(reader: &FibReader, ingress: PortId, wire: &[u8]) -> WorkerOutcome {
+pub(crate) fn decide(reader: &FibReader, ingress: InterfaceId, wire: &[u8]) -> WorkerOutcome {
     let mut chunk = vec![0; CHUNK];
     chunk[HEADROOM..HEADROOM + wire.len()].copy_from_slice(wire);
     let mut frame = Frame::new(&mut chunk, HEADROOM, wire.len()).expect("inside");
@@ -264,8 +264,11 @@ fn check_with(input: &FuzzInput, reader: &FibReader) -> Verdict {
     };
     assert_explain_agrees(&frame, reader, ingress, verdict, run.sent());
     match verdict {
-        Verdict::Send(PortId::UNDERLAY) => {
-            assert_eq!(ingress, PORT, "nothing goes from node to node through here");
+        Verdict::Send(InterfaceId::UNDERLAY) => {
+            assert_eq!(
+                ingress, INTERFACE,
+                "nothing goes from node to node through here"
+            );
             assert!(input.resolved, "the way is known");
             assert_eq!(frame[6..12], POD.0, "the pod's own MAC");
             assert_eq!(frame[..6], GATEWAY.0, "for this node");
@@ -274,9 +277,9 @@ fn check_with(input: &FuzzInput, reader: &FibReader) -> Verdict {
             assert_one_hop(&run, &inner, run.sent(), ingress);
         }
         Verdict::Send(to) => {
-            assert_eq!(to, PORT);
+            assert_eq!(to, INTERFACE);
             let packet = expect_for_pod(run.sent());
-            if ingress == PORT {
+            if ingress == INTERFACE {
                 assert!(is_local_pod(packet.src), "the pod's own address");
                 assert_eq!(frame[6..12], POD.0, "the pod's own MAC");
                 assert_eq!(frame[..6], GATEWAY.0, "for this node");
@@ -305,7 +308,7 @@ fn check_with(input: &FuzzInput, reader: &FibReader) -> Verdict {
 fn assert_cache_agrees(
     input: &FuzzInput,
     reader: &FibReader,
-    ingress: PortId,
+    ingress: InterfaceId,
     before: &[u8],
     expected: (Verdict, usize, usize),
     after: &[u8],
@@ -329,7 +332,7 @@ fn assert_cache_agrees(
 fn assert_explain_agrees(
     frame: &[u8],
     reader: &FibReader,
-    ingress: PortId,
+    ingress: InterfaceId,
     verdict: Verdict,
     sent: &[u8],
 ) {
@@ -340,7 +343,7 @@ fn assert_explain_agrees(
             let [only] = &explained.sent[..] else {
                 panic!("one frame leaves: {explained:?}");
             };
-            assert_eq!((only.port, &only.frame[..]), (to, sent));
+            assert_eq!((only.interface, &only.frame[..]), (to, sent));
             let packet = explained.packet.expect("its headers were read");
             assert!(packet.len <= explained.mtu.expect("it has a way").into());
         }
@@ -407,7 +410,7 @@ fn assert_from_peer(frame: &[u8], source: IpAddr) {
 
 /// Asserts that forwarding decremented the TTL by one, and changed nothing else except the ECN
 /// field and checksums.
-fn assert_one_hop(run: &ChunkSnapshots, packet: &DecodedFrame, sent: &[u8], ingress: PortId) {
+fn assert_one_hop(run: &ChunkSnapshots, packet: &DecodedFrame, sent: &[u8], ingress: InterfaceId) {
     let v4 = packet.src.is_ipv4();
     let went = &sent[ip_offset(sent)..];
     let came = run.original_packet(went.len());
@@ -416,8 +419,8 @@ fn assert_one_hop(run: &ChunkSnapshots, packet: &DecodedFrame, sent: &[u8], ingr
     assert_eq!(came[hop].checked_sub(1), Some(went[hop]), "one hop less");
     let marked: &[usize] = match (ingress, v4) {
         // The outer header's congestion mark (RFC 6040).
-        (PortId::UNDERLAY, true) => &[1],
-        (PortId::UNDERLAY, false) => &[1, 0],
+        (InterfaceId::UNDERLAY, true) => &[1],
+        (InterfaceId::UNDERLAY, false) => &[1, 0],
         _ => &[],
     };
     let header_sum: &[usize] = if v4 { &[10, 11] } else { &[] };
@@ -468,7 +471,7 @@ fn check_icmp_error(
     assert!(allows_icmp_error(&original), "{error:?} about {original:?}");
     let (v4, frame) = (original[0] >> 4 == 4, at.packet().to_vec());
     let (headers, frame) = match verdict {
-        Verdict::Send(PORT) => (expect_for_pod(&frame), frame),
+        Verdict::Send(INTERFACE) => (expect_for_pod(&frame), frame),
         Verdict::Send(_) => (expect_tunnelled(&frame), decode::tunnel(&frame).1.to_vec()),
         // The sender is unreachable.
         _ => return,
@@ -552,7 +555,7 @@ fn check_fragments(mut run: ChunkSnapshots, reader: &FibReader, network: Network
         };
         let frame = piece.packet();
         let headers = match to {
-            PORT => expect_for_pod(frame),
+            INTERFACE => expect_for_pod(frame),
             _ => expect_tunnelled(frame),
         };
         assert_eq!(headers.hop_limit + 1, came[8], "one hop less");

@@ -191,12 +191,12 @@ impl NatChecker {
     /// If the forwarded packet is not the original with the backend as its destination.
     pub fn forwards(&mut self, frame: &[u8]) -> bool {
         let tried = self.0.trial.run_frame(TestProgram::Underlay, frame);
-        let (port, sent) = match tried.expect("the kernel runs it") {
+        let (interface, sent) = match tried.expect("the kernel runs it") {
             TestRunVerdict::Passed => return false,
             TestRunVerdict::Dropped => panic!("a hook drops nothing: {frame:02x?}"),
-            TestRunVerdict::Forwarded(port, sent) => (port, sent),
+            TestRunVerdict::Forwarded(interface, sent) => (interface, sent),
         };
-        assert_eq!(port, SECOND_POD);
+        assert_eq!(interface, SECOND_POD);
         let (_, transport) = offsets(frame);
         let [_, _, backend] = endpoints(frame[12] != 8);
         let mut wanted = frame.to_vec();

@@ -3,11 +3,11 @@
 
 use std::net::IpAddr;
 
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, InterfaceId};
 use viaduct_router::{BpfTestRunner, TestProgram, TestRunVerdict, Verdict};
 
 use crate::fast_path::{FuzzNode, check, checksum_offset};
-use crate::fixture::{PORT, updates, vtep_mac};
+use crate::fixture::{INTERFACE, updates, vtep_mac};
 use crate::forward::{FrameOrigin, FuzzInput, decide};
 
 /// The length of the two addresses in an Ethernet header.
@@ -72,11 +72,14 @@ impl NativeChecker {
         let Ok(native) = self.native.trial.run_frame(TestProgram::Pod, frame) else {
             return NativeOutcome::Other;
         };
-        match check(&mut self.vxlan, PORT, frame) {
+        match check(&mut self.vxlan, INTERFACE, frame) {
             vxlan if vxlan == native => NativeOutcome::Other,
-            TestRunVerdict::Forwarded(PortId::UNDERLAY, sent) => {
+            TestRunVerdict::Forwarded(InterfaceId::UNDERLAY, sent) => {
                 let bare = [&sent[..MACS], &sent[OUTER + MACS..]].concat();
-                assert_eq!(native, TestRunVerdict::Forwarded(PortId::UNDERLAY, bare));
+                assert_eq!(
+                    native,
+                    TestRunVerdict::Forwarded(InterfaceId::UNDERLAY, bare)
+                );
                 NativeOutcome::Sent
             }
             vxlan => panic!("{native:02x?}, but {vxlan:02x?} with VXLAN: {frame:02x?}"),
@@ -99,33 +102,35 @@ impl NativeChecker {
             frame: [&vtep_mac(1).0, &vtep_mac(2).0, packet].concat(),
         };
         let worker = |wire: &[u8]| {
-            let outcome = decide(&self.native.reader, PortId::UNDERLAY, wire);
+            let outcome = decide(&self.native.reader, InterfaceId::UNDERLAY, wire);
             match outcome.verdict {
-                Verdict::Send(port) => Some((port, outcome.sent)),
+                Verdict::Send(interface) => Some((interface, outcome.sent)),
                 _ => None,
             }
         };
         let wire = tunnelled.on_the_wire();
-        let is_partial = decide(&self.native.reader, PortId::UNDERLAY, &wire).finished;
+        let is_partial = decide(&self.native.reader, InterfaceId::UNDERLAY, &wire).finished;
         let expected = worker(&wire);
         let frame = from(PEER);
         let verdict = programs.run_frame(TestProgram::Underlay, &frame);
         let output = programs.underlay_output(&frame).expect("a test run");
         let (delivered, outcome) = match verdict.expect("a test run") {
-            TestRunVerdict::Forwarded(port, sent) => (Some((port, sent)), NativeOutcome::Delivered),
+            TestRunVerdict::Forwarded(interface, sent) => {
+                (Some((interface, sent)), NativeOutcome::Delivered)
+            }
             TestRunVerdict::Passed if output != frame => (worker(&output), NativeOutcome::Restored),
             TestRunVerdict::Passed | TestRunVerdict::Dropped => (None, NativeOutcome::Other),
         };
         let length = expected.as_ref().map_or(usize::MAX, |(_, sent)| sent.len());
         let [delivered, expected] = [delivered, expected].map(|result| {
-            let (port, mut sent) = result?;
+            let (interface, mut sent) = result?;
             // The fast path leaves Ethernet padding and a partial checksum to the pod's kernel.
             sent.truncate(length);
             if is_partial {
-                let at = checksum_offset(&sent, port);
+                let at = checksum_offset(&sent, interface);
                 sent[at..at + 2].fill(0);
             }
-            Some((port, sent))
+            Some((interface, sent))
         });
         assert_eq!(delivered, expected, "{outcome:?}: {frame:02x?}");
         outcome

@@ -44,8 +44,8 @@ fn address(node: u8, host: u8, is_ipv6: bool) -> IpAddr {
 fn node() -> FuzzNode {
     let mut updates = updates(1, true);
     for update in &mut updates {
-        if let FibUpdate::PutPort { port, .. } = update {
-            port.policy_enforced = true;
+        if let FibUpdate::PutInterface { interface, .. } = update {
+            interface.policy_enforced = true;
         }
     }
     FuzzNode::new([192, 0, 2, 1].into(), updates, false)

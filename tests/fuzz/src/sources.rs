@@ -16,7 +16,7 @@ use viaduct_reconciler::sources::{
     StaticEntries, StaticRoute, merge,
 };
 use viaduct_reconciler::{
-    AgentOptions, Endpoint, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses,
+    AgentOptions, Endpoint, InterfaceOptions, NetworkOptions, RouteOptions, UnderlayAddresses,
     UnderlayOptions,
 };
 
@@ -168,9 +168,9 @@ impl ValueGenerator<'_> {
         }
     }
 
-    fn port(&mut self, number: u8) -> PortOptions {
+    fn interface(&mut self, number: u8) -> InterfaceOptions {
         let name = format!("pod-{}", number.min(self.below(8)));
-        PortOptions {
+        InterfaceOptions {
             endpoint: Endpoint {
                 interface: format!("veth-{}", self.below(8)),
                 name,
@@ -193,7 +193,9 @@ impl ValueGenerator<'_> {
             to: it.name(),
         };
         StaticEntries {
-            ports: (0..self.below(4)).map(|number| self.port(number)).collect(),
+            interfaces: (0..self.below(4))
+                .map(|number| self.interface(number))
+                .collect(),
             routes: (0..self.below(4)).map(|_| self.route()).collect(),
             delegations: (0..self.below(2)).map(|_| delegated(self)).collect(),
         }
@@ -256,7 +258,7 @@ fn sources(data: &[u8]) -> Sources {
             v4: Some([192, 0, 2, 1].into()),
             v6: Some([0xfd99, 0, 0, 0, 0, 0, 0, 1].into()),
         },
-        max_ports: 6,
+        max_pods: 6,
         file,
         command,
         announced,
@@ -275,9 +277,9 @@ fn options(sources: &Sources, wanted: &MergedState) -> AgentOptions {
             encryption: None,
         },
         networks: sources.networks.clone(),
-        ports: wanted.ports.clone(),
+        interfaces: wanted.interfaces.clone(),
         routes: wanted.routes.clone().into(),
-        keep_ports: false,
+        keep_interfaces: false,
         fallback: None,
         gossip_port: None,
         peers: Vec::new(),
@@ -379,7 +381,7 @@ fn assert_clean_removal(before: &MergedState, after: &MergedState, gone: &str) {
         let all = wanted.origins.iter();
         all.filter(|origin| origin.source != Source::Gossip).count()
     };
-    assert_eq!(before.ports, after.ports);
+    assert_eq!(before.interfaces, after.interfaces);
     assert_eq!(fixed(before), fixed(after));
     assert!(kept.iter().all(|(_, _, node)| *node != gone));
 }

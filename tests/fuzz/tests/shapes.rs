@@ -12,7 +12,7 @@ use etherparse::PacketBuilder;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_fuzz::decode::ip_frame;
 use viaduct_fuzz::fixture::{GATEWAY, HEADROOM, POD, chunk};
 use viaduct_fuzz::forward::{FrameOrigin, FuzzInput, check, check_bytes};
@@ -79,7 +79,7 @@ fn generator_reaches_every_verdict() {
     for _ in 0..4000 {
         let shape = shape().new_tree(&mut runner).expect("a shape").current();
         met[match check(&shape.input()) {
-            Verdict::Send(PortId::UNDERLAY) => 0,
+            Verdict::Send(InterfaceId::UNDERLAY) => 0,
             Verdict::Send(_) => 1,
             Verdict::Punt(_) => 2,
             Verdict::Drop(_) => 3,

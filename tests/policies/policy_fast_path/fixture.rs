@@ -5,7 +5,7 @@ use std::fmt;
 use std::thread::sleep;
 use std::time::Duration;
 
-use viaduct_api::ports::PortState;
+use viaduct_api::interfaces::InterfaceState;
 
 use super::sockets::{Connection, End, Received, Sockets};
 use crate::common::{
@@ -204,9 +204,9 @@ impl Cluster {
     fn await_selected(&self, pod: &Pod) {
         let agent = &self.agents.borrow()[usize::from(pod.n) - 1];
         wait_for(&format!("a policy to select {}", pod.interface), || {
-            let mut ports = agent.ports().ports.into_iter();
-            ports.any(|it| {
-                it.interface.as_ref() == Some(&pod.interface) && it.state == PortState::Kernel
+            let mut interfaces = agent.interfaces().interfaces.into_iter();
+            interfaces.any(|it| {
+                it.interface.as_ref() == Some(&pod.interface) && it.state == InterfaceState::Kernel
             })
         });
     }
@@ -274,8 +274,8 @@ impl Cluster {
 
     /// Returns the number of packets that the fast path has delivered to `db`.
     pub(super) fn fast_path_packets(&self) -> u64 {
-        let port = self.agents.borrow()[0].port(&self.db.interface);
-        port.fast_path.forwarded.tx_packets
+        let interface = self.agents.borrow()[0].interface(&self.db.interface);
+        interface.fast_path.forwarded.tx_packets
     }
 }
 

@@ -26,7 +26,7 @@ pub enum StaleState {
 /// The counts of what [`cleanup`] removed.
 pub struct CleanupCounts {
     /// The number of attached eBPF programs that the cleanup removed.
-    pub hooks: usize,
+    pub programs: usize,
     /// The number of routes and neighbour entries that the cleanup removed. The agent had installed
     /// them so that the kernel could forward packets.
     pub entries: usize,
@@ -44,13 +44,13 @@ pub fn find(config: &Config) -> anyhow::Result<Option<StaleState>> {
     if namespace_holder().is_some() || is_running(runtime, node) {
         return Ok(None);
     }
-    let has_hooks = !attached_program_ids(&runtime.pin_directory(node)).is_empty();
+    let has_programs = !attached_program_ids(&runtime.pin_directory(node)).is_empty();
     let found = start_runtime()?.block_on(async {
         let kernel = Kernel::open()?;
         Leftovers::find(&kernel, node, &runtime.sysctls_path(node), current_netns()).await
     });
     Ok(match found {
-        Ok(found) if found.is_empty() && !has_hooks => None,
+        Ok(found) if found.is_empty() && !has_programs => None,
         Ok(_) => Some(StaleState::ThisNode(format!(
             "a previous agent of node {node} left its eBPF programs, VXLAN device, routes and \
              nftables table on this host: the next agent takes them over, or `viaduct cleanup \
@@ -123,11 +123,12 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
             }
             learned.extend(feature.files);
         }
-        let hooks = remove_attachments(&pins)
+        let programs = remove_attachments(&pins)
             .with_context(|| format!("cannot remove {}", pins.display()))?;
         let entries = found.remove(&kernel).await?;
         // Encryption goes last, when nothing can send VXLAN.
-        let hooks = hooks + remove_encryption(&pins).context("cannot remove the encryption")?;
+        let programs =
+            programs + remove_encryption(&pins).context("cannot remove the encryption")?;
         Checkpoint::new(runtime, node)
             .remove()
             .with_context(|| format!("cannot remove {}", commands.display()))?;
@@ -144,7 +145,7 @@ pub fn cleanup(runtime: &RuntimeConfig, node: &str) -> anyhow::Result<CleanupCou
         remove_runtime_files(runtime, node);
         drop(held);
         Ok(CleanupCounts {
-            hooks,
+            programs,
             entries,
             warnings,
         })

@@ -18,7 +18,7 @@ pub(super) async fn offload_limit(node: &AgentStatus, obstacle: Option<&str>) ->
             bail!("{obstacle}");
         }
         let kernel = Kernel::open()?;
-        let tunnels = node.slow_path.iter().flat_map(|it| &it.devices);
+        let tunnels = node.kernel_fallback.iter().flat_map(|it| &it.devices);
         for name in [&node.underlay_interface].into_iter().chain(tunnels) {
             kernel.set_offload_limit(name, LIMIT).await?;
         }

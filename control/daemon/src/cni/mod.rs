@@ -26,10 +26,10 @@ use viaduct_cni::protocol::{
     PortMappingProtocol, code,
 };
 use viaduct_config::{Config, Endpoint, EntryError, UnknownPodPolicy};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_model::ObjectName;
 use viaduct_netlink::{ConntrackFlow, Kernel, delete_conntrack_entries};
-use viaduct_reconciler::{PortState, StatusHandle, overlay_mtu};
+use viaduct_reconciler::{InterfaceState, StatusHandle, overlay_mtu};
 use viaduct_router::netns_cookie_of;
 
 pub(crate) use self::adoption::reconcile;
@@ -133,7 +133,7 @@ impl CniHandler {
         let state = self.orchestrator.state();
         let config = state.desired.config();
         let network = network_index(config, request.network.as_deref())?;
-        if !request.port_mappings.is_empty() && (network != 0 || !config.slow_path.enabled) {
+        if !request.port_mappings.is_empty() && (network != 0 || !config.kernel_fallback.enabled) {
             let text = "portMappings need the kernel fallback: use the default network, with [kernel_fallback] \
                  enabled";
             return Err(CniError::new(code::INVALID_CONFIGURATION, text));
@@ -289,9 +289,9 @@ impl CniHandler {
         })?;
         flush_conntrack(&request.port_mappings).await;
         let status = self.status.get();
-        let mut ports = status.ports.iter();
-        if let Some(port) = ports.find(|it| it.interface == attached.host_interface) {
-            self.router.await_memif(PortId(port.id)).await;
+        let mut interfaces = status.interfaces.iter();
+        if let Some(interface) = interfaces.find(|it| it.interface == attached.host_interface) {
+            self.router.await_memif(InterfaceId(interface.id)).await;
         }
         Ok(attached)
     }
@@ -354,9 +354,11 @@ impl CniHandler {
         })?;
         let attached = container.attached;
         let status = self.status.get();
-        let mut ports = status.ports.iter();
-        let port = ports.find(|port| port.interface == attached.host_interface);
-        if let Some(PortState::Down { reason, .. }) = port.map(|port| &port.state) {
+        let mut interfaces = status.interfaces.iter();
+        let interface = interfaces.find(|interface| interface.interface == attached.host_interface);
+        if let Some(InterfaceState::Down { reason, .. }) =
+            interface.map(|interface| &interface.state)
+        {
             let text = format!("the packets of {id} are not forwarded: {reason}");
             return Err(CniError::new(code::CHECK_MISMATCH, text));
         }

@@ -4,10 +4,10 @@ use anyhow::Context;
 use serde_json::Value;
 use viaduct_api::change::{self, Change, Changed};
 use viaduct_api::keys::{KeyRequest, KeyStatus, Keys};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_gossip::{KeyChange, format_key_id, parse_hex_key, parse_key_id};
 use viaduct_nftables::check_interface_name;
-use viaduct_reconciler::PortState;
+use viaduct_reconciler::InterfaceState;
 
 use super::handlers::ControlHandler;
 use crate::gossip::announcer::GOSSIP_STOPPED;
@@ -23,12 +23,12 @@ impl ControlHandler {
         change: Change,
     ) -> anyhow::Result<Changed> {
         let mut added_pod = None;
-        if let Change::Add(change::EntryKind::Port, entry) = &change {
+        if let Change::Add(change::EntryKind::Pod, entry) = &change {
             // The orchestrator validates the entry later, so any key can be missing here.
             let text = |key: &str| entry.get(key).and_then(Value::as_str);
             // A pod cannot be connected if nftables cannot match the name of its interface.
             if let Some(interface) = text("interface")
-                && state.desired.config().slow_path.enabled
+                && state.desired.config().kernel_fallback.enabled
             {
                 check_interface_name(interface)
                     .context("cannot add the pod; rename its interface")?;
@@ -54,10 +54,13 @@ impl ControlHandler {
     /// a suggested fix.
     async fn pod_problem(&self, pod: &str) -> Option<String> {
         let status = self.agent.get();
-        let port = status.ports.iter().find(|port| port.name == pod)?;
-        match &port.state {
-            PortState::Up | PortState::Kernel { .. } => {
-                self.router.await_memif(PortId(port.id)).await;
+        let interface = status
+            .interfaces
+            .iter()
+            .find(|interface| interface.name == pod)?;
+        match &interface.state {
+            InterfaceState::Up | InterfaceState::Kernel { .. } => {
+                self.router.await_memif(InterfaceId(interface.id)).await;
                 let failures = memif::failures(&self.view(&self.orchestrator.state()));
                 failures.into_iter().find_map(|it| match it {
                     MemifProblem::Interface(name, Refusal { cause, fix }) if name == pod => {
@@ -66,9 +69,9 @@ impl ControlHandler {
                     _ => None,
                 })
             }
-            PortState::Down { reason, mend: fix } => Some(format!(
+            InterfaceState::Down { reason, mend: fix } => Some(format!(
                 "{} ({}) is not connected yet: {reason}. To fix it: {fix}",
-                port.name, port.interface
+                interface.name, interface.interface
             )),
         }
     }

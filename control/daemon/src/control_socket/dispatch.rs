@@ -65,7 +65,7 @@ impl ControlHandler {
         let state = self.orchestrator.state();
         let reply = match request {
             Request::Status => to_json(&report::status(&self.view_with_gossip(&state).await)),
-            Request::Ports => to_json(&report::ports(&self.view(&state))),
+            Request::Interfaces => to_json(&report::interfaces(&self.view(&state))),
             Request::Nodes => to_json(&self.nodes(&state).await?),
             Request::Routes(None) => to_json(&self.routes(&state).await),
             Request::Routes(Some(prefix)) => {
@@ -233,7 +233,7 @@ impl ControlHandler {
         let peers = peers.map(|it| report::peers(it, &state.merged, has_peers));
         let reports = doctor::NodeReports {
             status: report::status(&view),
-            ports: report::ports(&view),
+            interfaces: report::interfaces(&view),
             routes: self.routes(state).await,
             peers: peers.unwrap_or_default(),
         };

@@ -116,7 +116,7 @@ impl ControlHandler {
     ) -> Metrics {
         let state = self.orchestrator.state();
         let view = self.view_with_gossip(&state).await;
-        let devices = view.agent.slow_path.as_ref();
+        let devices = view.agent.kernel_fallback.as_ref();
         let devices = devices.map_or(&[][..], |it| &it.devices);
         let beside = MetricsInputs {
             rule_drops,

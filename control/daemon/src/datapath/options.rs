@@ -12,7 +12,7 @@ use viaduct_encap::{MacAddr, Vni, VtepMacs};
 use viaduct_fib::DSR_VNI;
 use viaduct_reconciler::{
     AgentOptions, EncryptingInterface, EncryptionOptions, FallbackOptions, InterfaceBinding,
-    NetnsId, NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
+    InterfaceOptions, NetnsId, NetworkOptions, RouteOptions, UnderlayAddresses, UnderlayOptions,
 };
 use viaduct_router::{AttachHook, KernelWireguard, RouterOptions};
 
@@ -37,8 +37,8 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         workers: config.workers.count,
         cpus: config.workers.cpus.clone(),
         adaptive: config.workers.polling == PollingMode::Adaptive,
-        gather: config.workers.gather,
-        max_ports: config.workers.max_ports,
+        batch_delay: config.workers.batch_delay,
+        max_pods: config.workers.max_pods,
         flow_cache: config.workers.flow_cache,
         heartbeat_timeout: config.workers.heartbeat_timeout,
         xdp_mode: match config.underlay.xdp {
@@ -51,18 +51,18 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
             .underlay
             .queues
             .map(|q| u32::try_from(q).unwrap_or(u32::MAX)),
-        fail_closed: config.slow_path.on_exit == OnExit::FailClosed,
+        fail_closed: config.kernel_fallback.on_exit == OnExit::FailClosed,
         pins: config.runtime.pin_directory(&config.node.name),
         underlay,
         not_xdp,
-        af_xdp: config.af_xdp.enabled || config.hooks.pods == Some(Hook::Xdp),
+        af_xdp: config.af_xdp.enabled || config.ebpf.pods == Some(Hook::Xdp),
         memif_budget: config.memif.budget(),
-        lacks_fallback: !config.slow_path.enabled || config.networks.len() > 1,
-        fast_path: config.hooks.settled,
-        clsact: config.hooks.tc == viaduct_config::TcAttachMode::Clsact,
+        lacks_fallback: !config.kernel_fallback.enabled || config.networks.len() > 1,
+        fast_path: config.ebpf.fast_path,
+        clsact: config.ebpf.tc == viaduct_config::TcAttachMode::Clsact,
         flows: config.flows.enabled,
         fast_node_ports: config.fast_node_ports,
-        max_flows: (config.hooks.max_flows)
+        max_flows: (config.ebpf.max_flows)
             .unwrap_or_else(crate::process::memory::default_max_flows),
         locks_all_pods: config.requires_encryption() || config.egress_gateways,
         native_routing: config.underlay.routing == RoutingMode::Auto,
@@ -83,7 +83,7 @@ fn choose_underlay_hook(
     let obstacle = match underlay.hook {
         None | Some(Hook::Tc) if !config.af_xdp.enabled => return (AttachHook::Tc, None),
         Some(Hook::Tc) => Some("underlay.hook selects tc"),
-        _ if !config.hooks.settled => Some("the fast path is off"),
+        _ if !config.ebpf.fast_path => Some("the fast path is off"),
         _ if config.encryption.is_some() => Some("AF_XDP sockets would bypass encryption"),
         _ if underlay.xdp == XdpMode::Generic => None,
         _ => xdp_obstacle(&underlay.interface),
@@ -96,7 +96,7 @@ fn choose_underlay_hook(
 
 /// Returns whether the configuration gives a pod AF_XDP sockets.
 fn wants_af_xdp(config: &Config, pod: &Endpoint) -> bool {
-    let hook = pod.attach.or(config.hooks.pods);
+    let hook = pod.attach.or(config.ebpf.pods);
     hook.map_or(config.af_xdp.enabled, |it| it == Hook::Xdp)
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn big_tcp_obstacle(config: &Config, pod: &Endpoint) -> Option<&'stat
     if wants_af_xdp(config, pod) || config.af_xdp.enabled || config.underlay.hook == Some(Hook::Xdp)
     {
         Some("generic XDP would linearise each large packet in AF_XDP mode")
-    } else if pod.has_limit() && !pod.has_fallback(config.slow_path.enabled) {
+    } else if pod.has_limit() && !pod.has_fallback(config.kernel_fallback.enabled) {
         Some("the workers forward its packets, because of its bandwidth limit")
     } else {
         None
@@ -113,8 +113,8 @@ pub(crate) fn big_tcp_obstacle(config: &Config, pod: &Endpoint) -> Option<&'stat
 }
 
 /// Adds the attachment options to a pod's endpoint.
-pub(crate) fn port_options(pod: &Endpoint, config: &Config) -> PortOptions {
-    PortOptions {
+pub(crate) fn interface_options(pod: &Endpoint, config: &Config) -> InterfaceOptions {
+    InterfaceOptions {
         endpoint: pod.clone(),
         af_xdp: wants_af_xdp(config, pod),
         container: false,
@@ -158,9 +158,9 @@ pub(crate) fn network_options(config: &Config) -> Vec<NetworkOptions> {
 }
 
 /// Converts the configured pods to the reconciler's options.
-fn ports(config: &Config) -> Vec<PortOptions> {
+fn interfaces(config: &Config) -> Vec<InterfaceOptions> {
     let pods = config.pods.iter();
-    pods.map(|pod| port_options(pod, config)).collect()
+    pods.map(|pod| interface_options(pod, config)).collect()
 }
 
 /// Returns the entries of `gossip.peers` that are IP addresses. Host names are not resolved.
@@ -214,18 +214,18 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             }),
         },
         networks: network_options(config),
-        ports: ports(config),
+        interfaces: interfaces(config),
         routes: Arc::new(config.routes.iter().map(route_options).collect()),
         peers: peers(config),
         gossip_port: config.gossip.as_ref().map(|gossip| gossip.port),
-        keep_ports: config.slow_path.on_exit != OnExit::Remove,
-        fallback: config.slow_path.enabled.then(|| FallbackOptions {
+        keep_interfaces: config.kernel_fallback.on_exit != OnExit::Remove,
+        fallback: config.kernel_fallback.enabled.then(|| FallbackOptions {
             node: config.node.name.clone(),
-            device: config.slow_path.device.clone(),
-            device6: config.slow_path.device6.clone(),
-            masquerade: config.slow_path.masquerade,
-            masquerade_exempt: config.slow_path.masquerade_exempt.clone(),
-            accept_forward: config.slow_path.accept_forward,
+            device: config.kernel_fallback.device.clone(),
+            device6: config.kernel_fallback.device6.clone(),
+            masquerade: config.kernel_fallback.masquerade,
+            masquerade_exempt: config.kernel_fallback.masquerade_exempt.clone(),
+            accept_forward: config.kernel_fallback.accept_forward,
             services: None,
             dsr: accepts_dsr(config),
             fast_node_ports: config.fast_node_ports,
@@ -235,7 +235,7 @@ pub(crate) fn agent_options(config: &Config) -> AgentOptions {
             routed_prefixes: Vec::new(),
             learned_addresses: viaduct_nftables::LiveSets::default(),
             policies: None,
-            remove_on_shutdown: config.slow_path.on_exit == OnExit::Remove,
+            remove_on_shutdown: config.kernel_fallback.on_exit == OnExit::Remove,
             saved_sysctls: config.runtime.sysctls_path(&config.node.name),
             netns: current_netns(),
         }),

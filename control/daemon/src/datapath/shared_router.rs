@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, InterfaceId};
 use viaduct_ir::{Policer, PolicyTables, Shaper};
 use viaduct_netlink::LinkInfo;
 use viaduct_reconciler::egress::GatewayTunnel;
 use viaduct_reconciler::{
     DataPlane, DataPlaneError, MemifPod, PodAttachParams, TrackedFlows, UnderlayAddresses,
 };
-use viaduct_router::memif::MemifPort;
+use viaduct_router::memif::MemifEndpoint;
 use viaduct_router::{
     AttachedInterface, ClusterPrefix, NativeChange, Router, RouterError, XdpMode,
 };
@@ -42,7 +42,7 @@ impl SharedRouter {
 
     /// Waits until a pod's memif socket, if it has one, listens or has failed. DPDK tries to
     /// connect only once, so the pod must not start earlier.
-    pub(crate) async fn await_memif(&self, id: PortId) {
+    pub(crate) async fn await_memif(&self, id: InterfaceId) {
         let is_starting = || {
             let status = self.lock().memif_status(id);
             status.is_some_and(|it| !it.listening && it.error.is_none())
@@ -133,10 +133,10 @@ fn contains(prefix: &ClusterPrefix, address: IpAddr) -> bool {
 impl DataPlane for RouterDataPlane {
     fn attach_underlay(&mut self, link: &LinkInfo) -> Result<(), DataPlaneError> {
         let attached =
-            self.write(|it| it.attach(PortId::UNDERLAY, &link.name, link.index, None))?;
+            self.write(|it| it.attach(InterfaceId::UNDERLAY, &link.name, link.index, None))?;
         // Until the MAC is set, the XDP program does not check the destination MAC of frames.
         if let Some(mac) = link.mac
-            && let Err(error) = self.set_port_mac(PortId::UNDERLAY, mac)
+            && let Err(error) = self.set_interface_mac(InterfaceId::UNDERLAY, mac)
         {
             tracing::warn!(interface = link.name, %mac, %error, "the XDP program does not have the underlay's MAC yet");
         }
@@ -153,11 +153,11 @@ impl DataPlane for RouterDataPlane {
     }
 
     fn detach_underlay(&mut self) -> Result<(), DataPlaneError> {
-        self.write(|it| it.detach(PortId::UNDERLAY))
+        self.write(|it| it.detach(InterfaceId::UNDERLAY))
     }
 
     fn underlay_queues_match(&self) -> bool {
-        self.router.lock().queues_unchanged(PortId::UNDERLAY)
+        self.router.lock().queues_unchanged(InterfaceId::UNDERLAY)
     }
 
     fn set_own_addresses(&mut self, addresses: UnderlayAddresses) -> Result<(), DataPlaneError> {
@@ -165,9 +165,9 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.programs.set_vteps(endpoints))
     }
 
-    fn attach_port(
+    fn attach_interface(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         pod: PodAttachParams<'_>,
         link: &LinkInfo,
     ) -> Result<(), DataPlaneError> {
@@ -193,23 +193,27 @@ impl DataPlane for RouterDataPlane {
         Ok(())
     }
 
-    fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError> {
+    fn set_interface_mac(&mut self, id: InterfaceId, mac: MacAddr) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_mac(id, mac))
     }
 
-    fn set_bypasses_workers(&mut self, id: PortId, bypasses: bool) -> Result<(), DataPlaneError> {
+    fn set_bypasses_workers(
+        &mut self,
+        id: InterfaceId,
+        bypasses: bool,
+    ) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_bypasses_workers(id, bypasses))
     }
 
-    fn set_af_xdp(&mut self, id: PortId, af_xdp: bool) -> Result<(), DataPlaneError> {
+    fn set_af_xdp(&mut self, id: InterfaceId, af_xdp: bool) -> Result<(), DataPlaneError> {
         self.write(|it| it.set_af_xdp(id, af_xdp))
     }
 
     fn set_memif_pods(&mut self, pods: &[MemifPod<'_>]) {
-        let ports = pods.iter().filter_map(|pod| {
+        let interfaces = pods.iter().filter_map(|pod| {
             let ranges = pod.endpoint.memif_ports.clone()?;
-            Some(MemifPort {
-                port: pod.id,
+            Some(MemifEndpoint {
+                interface: pod.id,
                 ifindex: pod.veth.ifindex,
                 namespace: pod.endpoint.netns.clone()?,
                 mac: pod.veth.mac,
@@ -219,7 +223,7 @@ impl DataPlane for RouterDataPlane {
                 udp: ranges.udp,
             })
         });
-        self.router.lock().set_memif_ports(ports.collect());
+        self.router.lock().set_memif_ports(interfaces.collect());
     }
 
     fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
@@ -294,7 +298,7 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.programs.set_policers(policers))
     }
 
-    fn set_own_xdp(&mut self, id: PortId, has: bool) -> Result<(), DataPlaneError> {
+    fn set_own_xdp(&mut self, id: InterfaceId, has: bool) -> Result<(), DataPlaneError> {
         self.write(|it| it.programs.fast_path.set_by_veth(id, has))
     }
 
@@ -313,11 +317,11 @@ impl DataPlane for RouterDataPlane {
         self.write(|it| it.programs.set_nodes(endpoints))
     }
 
-    fn forget_port(&mut self, id: PortId) {
+    fn forget_interface(&mut self, id: InterfaceId) {
         self.router.lock().retire(id);
     }
 
-    fn detach_port(&mut self, id: PortId) -> Result<(), DataPlaneError> {
+    fn detach_interface(&mut self, id: InterfaceId) -> Result<(), DataPlaneError> {
         self.write(|it| it.detach(id))
     }
 
@@ -362,8 +366,7 @@ impl DataPlane for RouterDataPlane {
             }
         }
         // The workers may hold packets that XDP has admitted without the new policy.
-        let enforces =
-            |it: &FibUpdate| matches!(it, FibUpdate::PutPort { port, .. } if port.policy_enforced);
+        let enforces = |it: &FibUpdate| matches!(it, FibUpdate::PutInterface { interface, .. } if interface.policy_enforced);
         if changes.iter().any(enforces) {
             router.workers.quiesce();
         }

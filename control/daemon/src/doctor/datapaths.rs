@@ -9,9 +9,9 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use socket2::Socket;
-use viaduct_api::ports::{Hook, Port, PortState};
+use viaduct_api::interfaces::{Hook, Interface, InterfaceState};
 use viaduct_encap::{IpPacket, OuterHeaders, ethernet};
-use viaduct_fib::{FibReaderFactory, PortId};
+use viaduct_fib::{FibReaderFactory, InterfaceId};
 
 use super::paths::OverlayPath;
 use super::{NodeReports, packet_socket};
@@ -71,15 +71,15 @@ pub(super) fn probe_all(
     let underlay = underlay.filter(|it| it.hook == Hook::Tc);
     let underlay = underlay.ok_or("the underlay has no eBPF program at tc")?;
     let default_network = reports.status.networks.first().map(|it| &it.name);
-    let pod = (reports.ports.ports.iter())
-        .filter(|it| it.state == PortState::Up && it.network.as_ref() == default_network)
+    let pod = (reports.interfaces.interfaces.iter())
+        .filter(|it| it.state == InterfaceState::Up && it.network.as_ref() == default_network)
         .find(|it| it.device.as_ref().is_some_and(|it| it.hook == Hook::Tc));
     let pod = pod.ok_or("no pod interface is up with an eBPF program at tc")?;
     let identifier = next_identifier();
     let mut requests = build_probes(pod, tables, paths, identifier);
     exchange(
         &mut requests,
-        port(pod),
+        interface(pod),
         router,
         underlay.ifindex,
         identifier,
@@ -104,7 +104,7 @@ pub(super) fn probe_all(
 /// the replies.
 fn exchange(
     requests: &mut [DatapathProbe],
-    port: PortId,
+    interface: InterfaceId,
     router: &SharedRouter,
     underlay: u32,
     identifier: u16,
@@ -114,22 +114,22 @@ fn exchange(
     let mut senders = BTreeMap::new();
     for _ in 0..TRIES {
         for request in requests.iter_mut().filter(|it| !it.answered) {
-            request.sent |= request.send(port, router, underlay, &mut senders)?;
+            request.sent |= request.send(interface, router, underlay, &mut senders)?;
         }
         receive_replies(&mut listener, identifier, requests)?;
     }
     Ok(())
 }
 
-fn port(pod: &Port) -> PortId {
-    PortId(pod.id.unwrap_or_default())
+fn interface(pod: &Interface) -> InterfaceId {
+    InterfaceId(pod.id.unwrap_or_default())
 }
 
 /// Builds two echo requests from the local `pod` for each path to a remote node. One tests the eBPF
 /// fast path, and the other tests the userspace workers. A path is skipped if the pod has no
 /// address in the path's address family.
 fn build_probes(
-    pod: &Port,
+    pod: &Interface,
     tables: &FibReaderFactory,
     paths: &[OverlayPath],
     identifier: u16,
@@ -137,7 +137,7 @@ fn build_probes(
     let addresses = pod.addresses.as_deref().unwrap_or_default();
     let reader = tables.reader();
     let table = reader.load();
-    let Some(ends) = table.port(port(pod)) else {
+    let Some(ends) = table.interface(interface(pod)) else {
         return Vec::new();
     };
     let mut requests = Vec::new();
@@ -176,7 +176,7 @@ impl DatapathProbe {
     /// that datapath would not forward the packet.
     fn send(
         &self,
-        port: PortId,
+        interface: InterfaceId,
         router: &SharedRouter,
         underlay: u32,
         senders: &mut BTreeMap<u32, Socket>,
@@ -184,15 +184,15 @@ impl DatapathProbe {
         let mut router = router.lock();
         let sent = match self.datapath {
             ProbedDatapath::FastPath => {
-                let sent = router.test_run_pod_program(port, &self.frame);
+                let sent = router.test_run_pod_program(interface, &self.frame);
                 sent.map_err(io::Error::other)?.map(|it| (underlay, it))
             }
             ProbedDatapath::Workers => {
                 let mut frame = self.frame.clone();
-                let trunk = router
+                let upcall = router
                     .upcalls
-                    .prepare_frame(self.path_index, port, &mut frame);
-                trunk.map(|it| (it, frame))
+                    .prepare_frame(self.path_index, interface, &mut frame);
+                upcall.map(|it| (it, frame))
             }
         };
         drop(router);

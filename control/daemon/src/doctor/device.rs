@@ -1,13 +1,13 @@
 //! Describes the underlay device: its driver, its queues, and how its packets reach the workers.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_router::{AttachedInterface, XdpMode, device_driver_info};
 
 use crate::datapath::shared_router::SharedRouter;
 
 /// Describes the attached underlay device and its attach mode, in one sentence.
 pub(super) fn describe_attached(router: &SharedRouter) -> Option<String> {
-    let attached = router.lock().attached(PortId::UNDERLAY).cloned()?;
+    let attached = router.lock().attached(InterfaceId::UNDERLAY).cloned()?;
     Some(format!(
         "{}; {}",
         describe(&attached.interface)?,

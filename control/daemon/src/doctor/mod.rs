@@ -20,8 +20,8 @@ use std::thread;
 
 use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
 use viaduct_api::finding::Finding;
+use viaduct_api::interfaces::Interfaces;
 use viaduct_api::peers::{PeerState, Peers};
-use viaduct_api::ports::Ports;
 use viaduct_api::problem::Problem;
 use viaduct_api::routes::Routes;
 use viaduct_api::status::Status;
@@ -52,7 +52,7 @@ const MAX_NAMED: usize = 5;
 /// This node's replies to the `status`, `ports`, `routes` and `peers` commands.
 pub(crate) struct NodeReports {
     pub(crate) status: Status,
-    pub(crate) ports: Ports,
+    pub(crate) interfaces: Interfaces,
     pub(crate) routes: Routes,
     /// The reply to the `peers` command. It is empty if this node does not use gossip.
     pub(crate) peers: Peers,

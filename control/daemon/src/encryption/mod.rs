@@ -353,5 +353,7 @@ impl EncryptionManager {
 }
 
 fn vxlan_devices(node: &AgentStatus) -> &[String] {
-    node.slow_path.as_ref().map_or(&[], |it| &it.all_devices)
+    node.kernel_fallback
+        .as_ref()
+        .map_or(&[], |it| &it.all_devices)
 }

@@ -11,7 +11,7 @@ use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_kubernetes::RefusalFile;
 use viaduct_model::{Cluster, HostPort};
 use viaduct_reconciler::sources::{MAX_ADDED_ADDRESSES, RouteOrigin, Source};
-use viaduct_reconciler::{PortOptions, RouteOptions};
+use viaduct_reconciler::{InterfaceOptions, RouteOptions};
 use viaduct_router::Notice;
 use viaduct_wireguard::{PeerConfig, PublicKey};
 
@@ -207,7 +207,7 @@ impl Plan {
         let configured = config.encryption.iter().flat_map(|it| &it.peers);
         let configured: BTreeMap<_, _> = configured.copied().collect();
         let mut plan = Self {
-            local_prefixes: local_prefixes(config, &wanted.ports),
+            local_prefixes: local_prefixes(config, &wanted.interfaces),
             ..Self::default()
         };
         plan.is_clone = inputs.merged.exclusion == Some(Exclusion::Yielded);
@@ -397,8 +397,8 @@ impl Plan {
         let mut nodes: Vec<_> = self.nodes.iter_mut().collect();
         nodes.sort_by_cached_key(|(name, it)| {
             let is_new = before.nodes.get(*name).is_none_or(|old| old.key != it.key);
-            let was_refused =
-                (it.key.as_ref()).is_ok_and(|key| refused.contains(&format!("{name} {key}")));
+            let was_refused = (it.key.as_ref())
+                .is_ok_and(|key| refused.claims().contains(&format!("{name} {key}")));
             (is_new, was_refused, seniority(name))
         });
         for (name, node) in nodes {
@@ -427,7 +427,7 @@ impl Plan {
     }
 }
 
-fn local_prefixes(config: &Config, pods: &[PortOptions]) -> Vec<IpNet> {
+fn local_prefixes(config: &Config, pods: &[InterfaceOptions]) -> Vec<IpNet> {
     let prefixes = config
         .networks
         .iter()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use viaduct_api::explain::ProbeProtocol;
 use viaduct_api::policy::PolicyWhy;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_router::{DatapathChoice, ForwardingPrediction};
 use viaduct_services::Mechanism;
 
@@ -20,7 +20,7 @@ pub(super) struct ExplainCase<'a> {
     pub(super) inputs: &'a ExplainInputs<'a>,
     pub(super) directory: &'a EndpointDirectory<'a>,
     pub(super) network: &'a str,
-    pub(super) ingress: PortId,
+    pub(super) ingress: InterfaceId,
     pub(super) packet: Option<PacketSummary>,
     pub(super) service: Option<(ServiceMatch, Mechanism)>,
     /// The destination before and after DNAT, if it is a hostPort of this node.
@@ -59,7 +59,7 @@ impl<'a> ExplainCase<'a> {
         inputs: &'a ExplainInputs<'a>,
         directory: &'a EndpointDirectory<'a>,
         network: &'a str,
-        ingress: PortId,
+        ingress: InterfaceId,
     ) -> Self {
         Self {
             inputs,
@@ -95,7 +95,7 @@ impl EvaluatedCase<'_> {
     /// Returns the first frame that would be sent on the underlay.
     pub(super) fn underlay_frame(&self) -> Option<&[u8]> {
         let mut sent = self.explained?.sent.iter();
-        let frame = sent.find(|sent| sent.port == PortId::UNDERLAY)?;
+        let frame = sent.find(|sent| sent.interface == InterfaceId::UNDERLAY)?;
         Some(&frame.frame)
     }
 }

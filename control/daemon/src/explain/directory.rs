@@ -7,7 +7,7 @@ use anyhow::{bail, ensure};
 use viaduct_api::explain::PacketEnd;
 use viaduct_api::routes::{Route, Routes};
 use viaduct_model::Cluster;
-use viaduct_reconciler::PortStatus;
+use viaduct_reconciler::InterfaceStatus;
 
 use crate::ipcache::{self, IpCache, PodLookup, pod_matches};
 use crate::report::{ReportView, pods_named};
@@ -16,7 +16,7 @@ use crate::report::{ReportView, pods_named};
 #[derive(Clone, Copy)]
 pub(super) enum EndpointLocation<'a> {
     /// A local pod has the address.
-    LocalPod(&'a PortStatus),
+    LocalPod(&'a InterfaceStatus),
     /// The address is routed to another node.
     Remote(&'a Route),
     /// The address is one of this node's own.
@@ -26,9 +26,9 @@ pub(super) enum EndpointLocation<'a> {
 }
 
 impl<'a> EndpointLocation<'a> {
-    pub(super) fn local_pod(self) -> Option<&'a PortStatus> {
+    pub(super) fn local_pod(self) -> Option<&'a InterfaceStatus> {
         match self {
-            Self::LocalPod(port) => Some(port),
+            Self::LocalPod(interface) => Some(interface),
             _ => None,
         }
     }
@@ -109,12 +109,12 @@ impl<'a> EndpointDirectory<'a> {
     /// its IP addresses.
     pub(super) fn matching(&self, named: &str) -> BTreeMap<String, Vec<IpAddr>> {
         let mut found = BTreeMap::new();
-        for port in &self.view.agent.ports {
-            let pod = self.pods.by_port(port);
+        for interface in &self.view.agent.interfaces {
+            let pod = self.pods.by_interface(interface);
             let is_its = pod.is_some_and(|it| pod_matches(it, named));
-            if is_its || port.name == named || port.interface == named {
-                let name = pod.map_or_else(|| port.name.clone(), ToString::to_string);
-                found.insert(name, port.addresses.clone());
+            if is_its || interface.name == named || interface.interface == named {
+                let name = pod.map_or_else(|| interface.name.clone(), ToString::to_string);
+                found.insert(name, interface.addresses.clone());
             }
         }
         let pods = self.cluster.map(|cluster| pods_named(cluster, named));
@@ -127,20 +127,21 @@ impl<'a> EndpointDirectory<'a> {
 
     /// Returns the name of the pod behind a local port (pod interface), or `port NAME` if the pod
     /// is unknown.
-    pub(super) fn name(&self, port: &PortStatus) -> String {
-        let pod = self.pods.by_port(port);
-        pod.map_or_else(|| format!("port {}", port.name), ToString::to_string)
+    pub(super) fn name(&self, interface: &InterfaceStatus) -> String {
+        let pod = self.pods.by_interface(interface);
+        pod.map_or_else(|| format!("port {}", interface.name), ToString::to_string)
     }
 
     /// Returns the local port (pod interface) whose name or IP address is `named`.
     ///
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or is not on this node.
-    pub(super) fn port(&self, named: &str) -> anyhow::Result<&'a PortStatus> {
+    pub(super) fn interface(&self, named: &str) -> anyhow::Result<&'a InterfaceStatus> {
         let addresses = self.addresses(named)?;
-        let mut ports = self.view.agent.ports.iter();
-        let port = ports.find(|port| port.addresses.iter().any(|it| addresses.contains(it)));
-        port.ok_or_else(|| {
+        let mut interfaces = self.view.agent.interfaces.iter();
+        let interface = interfaces
+            .find(|interface| interface.addresses.iter().any(|it| addresses.contains(it)));
+        interface.ok_or_else(|| {
             anyhow::anyhow!("{named} is not a port of this node: `viaduct interfaces` lists them")
         })
     }
@@ -151,8 +152,8 @@ impl<'a> EndpointDirectory<'a> {
         let found = known.map(|it| self.ipcache.locate(it, address));
         let location = match found {
             Some(ipcache::AddressLocation::LocalPod(local)) => {
-                let mut ports = self.view.agent.ports.iter();
-                ports
+                let mut interfaces = self.view.agent.interfaces.iter();
+                interfaces
                     .find(|it| it.id == local.id)
                     .map(EndpointLocation::LocalPod)
             }
@@ -175,7 +176,7 @@ impl<'a> EndpointDirectory<'a> {
         PacketEnd {
             address: address.to_string(),
             pod: owner.pod.as_ref().map(ToString::to_string),
-            endpoint: owner.port.as_deref().map(str::to_owned),
+            endpoint: owner.interface.as_deref().map(str::to_owned),
             node: owner.node.as_deref().map(str::to_owned),
             domains: Vec::new(),
         }

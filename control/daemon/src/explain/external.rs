@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use ipnet::IpNet;
 use viaduct_api::explain::{ExplainedDatapath, Explanation, PacketVerdict, Step, StepKind};
 use viaduct_config::NetworkConfig;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_ir::ExternalBackends;
 use viaduct_router::{DatapathChoice, FallbackReason};
 use viaduct_services::{Client, Mechanism};
@@ -255,7 +255,7 @@ impl ExternalCase<'_> {
         let packet = self.template.packet(source, address, port, INITIAL_TTL);
         let size = packet.to_bytes()?.len();
         let network = &self.network.name;
-        let case = ExplainCase::new(self.inputs, self.directory, network, PortId::UNDERLAY);
+        let case = ExplainCase::new(self.inputs, self.directory, network, InterfaceId::UNDERLAY);
         let mut reply = case.with_packet(packet, size).finish(&FrameSimulation {
             frame: None,
             datapath: DatapathChoice::Kernel(FallbackReason::NotAttached),

@@ -2,8 +2,8 @@
 
 use viaduct_api::explain::{PacketVerdict, StepKind};
 use viaduct_api::policy::Direction;
-use viaduct_fib::PortId;
-use viaduct_reconciler::PortState;
+use viaduct_fib::InterfaceId;
+use viaduct_reconciler::InterfaceState;
 use viaduct_router::{DatapathChoice, DropReason, Exception, FallbackReason, Verdict};
 
 use super::context::EvaluatedCase;
@@ -46,7 +46,10 @@ impl EvaluatedCase<'_> {
     /// Returns the step at which the packet stops on this node, and the reason. Returns `None` if
     /// the packet is forwarded.
     pub(super) fn failure(&self) -> Option<StepFailure> {
-        if let Some(end) = self.service_failure().or_else(|| self.port_down_failure()) {
+        if let Some(end) = self
+            .service_failure()
+            .or_else(|| self.interface_down_failure())
+        {
             return Some(end);
         }
         if let DatapathChoice::Dropped(reason) = self.datapath {
@@ -107,7 +110,7 @@ impl EvaluatedCase<'_> {
                 text: format!("{} is not a pod on this node", facts.to),
             });
         }
-        if self.case.ingress == PortId::UNDERLAY || !matches!(to, EndpointLocation::Outside) {
+        if self.case.ingress == InterfaceId::UNDERLAY || !matches!(to, EndpointLocation::Outside) {
             return None;
         }
         let networks = &self.case.inputs.view.state.desired.config().networks;
@@ -128,18 +131,18 @@ impl EvaluatedCase<'_> {
 
     /// Returns a failure if the source or the destination is a local pod whose interface the agent
     /// reports as down. Only the kernel can handle the packets of such a pod.
-    fn port_down_failure(&self) -> Option<StepFailure> {
+    fn interface_down_failure(&self) -> Option<StepFailure> {
         let ends = [(StepKind::Source, self.from), (StepKind::Route, self.to)];
         ends.into_iter().find_map(|(at, location)| {
-            let port = location?.local_pod()?;
-            let PortState::Down { reason, .. } = &port.state else {
+            let interface = location?.local_pod()?;
+            let InterfaceState::Down { reason, .. } = &interface.state else {
                 return None;
             };
             Some(StepFailure {
                 step: at,
                 verdict: PacketVerdict::Kernel,
                 reason: None,
-                text: format!("the port {} is down: {reason}", port.name),
+                text: format!("the port {} is down: {reason}", interface.name),
             })
         })
     }

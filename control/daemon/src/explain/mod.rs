@@ -25,8 +25,8 @@ pub(crate) use viaduct_api::explain::ProbeProtocol;
 use viaduct_api::explain::{ExplainRequest, Explanation};
 use viaduct_api::routes::{Route, Routes};
 use viaduct_encap::{IpPacket, MacAddr, OuterHeaders, Tunnel, TunnelParams, flow};
-use viaduct_fib::{Fib, FibReaderFactory, NetworkId, PortId};
-use viaduct_reconciler::PortStatus;
+use viaduct_fib::{Fib, FibReaderFactory, InterfaceId, NetworkId};
+use viaduct_reconciler::InterfaceStatus;
 use viaduct_router::{DatapathChoice, FallbackReason, ForwardingPrediction, Router, explain};
 
 use self::context::ExplainCase;
@@ -126,7 +126,9 @@ impl PacketTemplate<'_> {
         let network = network_of(directory, inputs.view, source, target.address());
         let location = directory.locate(&network, source);
         match location {
-            EndpointLocation::LocalPod(port) => self.explain_from_local_pod((source, port), target),
+            EndpointLocation::LocalPod(interface) => {
+                self.explain_from_local_pod((source, interface), target)
+            }
             EndpointLocation::Remote(route) => {
                 let node = location.node().unwrap_or_default();
                 let ExplainTarget::Address(address) = target else {
@@ -135,14 +137,15 @@ impl PacketTemplate<'_> {
                          there, or name a backend pod"
                     );
                 };
-                let EndpointLocation::LocalPod(port) = directory.locate(&network, address) else {
+                let EndpointLocation::LocalPod(interface) = directory.locate(&network, address)
+                else {
                     let to = self.domain.as_deref().unwrap_or(to);
                     bail!(
                         "neither {from} nor {to} is on this node: run this on node {node}, where \
                          {from} is"
                     );
                 };
-                self.explain_from_remote_node((source, route), (address, port))
+                self.explain_from_remote_node((source, route), (address, interface))
             }
             EndpointLocation::Host => bail!(
                 "{from} is this node itself: the kernel routes its packets (see `ip route get`)"
@@ -210,7 +213,7 @@ impl PacketTemplate<'_> {
             return None;
         };
         let mappings = view.state.desired.host_ports();
-        view.agent.ports.iter().find_map(|pod| {
+        view.agent.interfaces.iter().find_map(|pod| {
             let mapping = mappings.get(pod.name.as_str())?.iter().find(|it| {
                 (it.protocol, it.port) == (protocol, at.port())
                     && it.host.is_none_or(|it| it == at.ip())
@@ -223,7 +226,7 @@ impl PacketTemplate<'_> {
     /// Explains a packet that a local pod sends.
     fn explain_from_local_pod(
         &self,
-        (source, port): (IpAddr, &PortStatus),
+        (source, interface): (IpAddr, &InterfaceStatus),
         target: ExplainTarget,
     ) -> anyhow::Result<Explanation> {
         let mut to = (target.address(), self.port.unwrap_or(DEFAULT_PORT));
@@ -236,7 +239,7 @@ impl PacketTemplate<'_> {
         let is_cached = to.1 == dns_service::PORT
             && (self.inputs.policy_view).is_some_and(|it| it.name_servers.contains(&to.0));
         if let (ExplainTarget::Service(found), None, false) = (target, &query, is_cached) {
-            let by = found.mechanism_for_pod(self.inputs, port, source);
+            let by = found.mechanism_for_pod(self.inputs, interface, source);
             let backend = found.backend().filter(|_| found.admits(source));
             to = backend.map_or((found.frontend.address, found.frontend.port), |it| {
                 (it.ip(), it.port())
@@ -244,17 +247,17 @@ impl PacketTemplate<'_> {
             service = Some((found, by));
         }
         let at = SocketAddr::from(to);
-        let mapped =
-            (self.host_port(&port.network, at)).filter(|_| service.is_none() && query.is_none());
+        let mapped = (self.host_port(&interface.network, at))
+            .filter(|_| service.is_none() && query.is_none());
         let to = mapped.map_or(to, |it| (it.ip(), it.port()));
         let packet = self.packet(source, to.0, to.1, INITIAL_TTL);
         let ip = packet.to_bytes()?;
-        let ingress = PortId(port.id);
+        let ingress = InterfaceId(interface.id);
         let simulation = self.inputs.simulate(ingress, |fib, _| {
-            let pod = fib.port(ingress);
+            let pod = fib.interface(ingress);
             pod.map(|pod| frame(pod.gateway_mac, pod.mac, &ip))
         });
-        let mut case = ExplainCase::new(self.inputs, self.directory, &port.network, ingress);
+        let mut case = ExplainCase::new(self.inputs, self.directory, &interface.network, ingress);
         // Policies see the backend, which the name of a Service does not allow.
         case.domain = self.domain.clone().filter(|_| service.is_none());
         case.service = service;
@@ -266,7 +269,7 @@ impl PacketTemplate<'_> {
     fn explain_from_remote_node(
         &self,
         (source, route): (IpAddr, &Route),
-        (address, port): (IpAddr, &PortStatus),
+        (address, interface): (IpAddr, &InterfaceStatus),
     ) -> anyhow::Result<Explanation> {
         let packet = self.packet(
             source,
@@ -281,12 +284,19 @@ impl PacketTemplate<'_> {
         let own = own.with_context(|| {
             format!("this node has no underlay address in the same family as {vtep}")
         })?;
-        let network = self.inputs.network(&port.network)?;
-        let simulation = self.inputs.simulate(PortId::UNDERLAY, |fib, router| {
-            let mac = router.attached(PortId::UNDERLAY).and_then(|it| it.own_mac);
+        let network = self.inputs.network(&interface.network)?;
+        let simulation = self.inputs.simulate(InterfaceId::UNDERLAY, |fib, router| {
+            let mac = router
+                .attached(InterfaceId::UNDERLAY)
+                .and_then(|it| it.own_mac);
             encapsulate(fib, network, (vtep, own), mac, &ip)
         });
-        let case = ExplainCase::new(self.inputs, self.directory, &port.network, PortId::UNDERLAY);
+        let case = ExplainCase::new(
+            self.inputs,
+            self.directory,
+            &interface.network,
+            InterfaceId::UNDERLAY,
+        );
         Ok(case.with_packet(packet, ip.len()).finish(&simulation))
     }
 }
@@ -372,7 +382,7 @@ impl ExplainInputs<'_> {
     /// snapshot of the FIB.
     fn simulate(
         &self,
-        ingress: PortId,
+        ingress: InterfaceId,
         make: impl FnOnce(&Fib, &Router) -> Option<Vec<u8>>,
     ) -> FrameSimulation {
         let reader = self.tables.reader();
@@ -391,8 +401,8 @@ impl ExplainInputs<'_> {
     /// Fails if a local pod has a grant for `address`. The FIB knows neither such a source nor the
     /// operator's route to it.
     fn ensure_not_granted(&self, address: IpAddr) -> anyhow::Result<()> {
-        let ports = &self.view.state.merged.wanted.ports;
-        let mut prefixes = ports.iter().flat_map(|it| &it.granted_sources);
+        let interfaces = &self.view.state.merged.wanted.interfaces;
+        let mut prefixes = interfaces.iter().flat_map(|it| &it.granted_sources);
         if let Some(prefix) = prefixes.find(|it| it.contains(&address)) {
             bail!(
                 "{address} is in the source grant {prefix}: the kernel routes its packets (see \
@@ -423,14 +433,14 @@ fn explain_frame(
         let networks = &inputs.view.state.desired.config().networks;
         let its = networks.iter().find(|it| it.vni == vni);
         let network = its.or(networks.first()).map(|it| it.name.clone());
-        (PortId::UNDERLAY, network.unwrap_or_default())
+        (InterfaceId::UNDERLAY, network.unwrap_or_default())
     } else {
-        let port = directory.port(port)?;
-        (PortId(port.id), port.network.clone())
+        let interface = directory.interface(port)?;
+        (InterfaceId(interface.id), interface.network.clone())
     };
     let simulation = inputs.simulate(ingress, |fib, _| {
         let restore = || native::restore_tunnel(inputs, directory, fib, frame);
-        let restored = (ingress == PortId::UNDERLAY).then(restore).flatten();
+        let restored = (ingress == InterfaceId::UNDERLAY).then(restore).flatten();
         restored.or_else(|| Some(frame.to_vec()))
     });
     if let Some(packet) = (simulation.frame.as_ref()).and_then(|it| it.1.packet.as_ref()) {

@@ -47,10 +47,10 @@ impl EvaluatedCase<'_> {
         let facts = self.packet?;
         let from = self.from?;
         Some(match from {
-            EndpointLocation::LocalPod(port) => format!(
+            EndpointLocation::LocalPod(interface) => format!(
                 "{} is an address of {}",
                 facts.from,
-                self.case.directory.name(port)
+                self.case.directory.name(interface)
             ),
             EndpointLocation::Remote(route) => format!(
                 "{} is behind node {}, which sent it from {}",
@@ -66,8 +66,8 @@ impl EvaluatedCase<'_> {
     fn rate(&self) -> Option<String> {
         let pods = &self.case.inputs.view.state.desired.config().pods;
         let pod = |location: Option<EndpointLocation<'_>>| {
-            let port = location?.local_pod()?;
-            pods.iter().find(|pod| pod.name == port.name)
+            let interface = location?.local_pod()?;
+            pods.iter().find(|pod| pod.name == interface.name)
         };
         let sends = pod(self.from).and_then(|pod| pod.egress);
         let gets = pod(self.to).and_then(|pod| pod.ingress);
@@ -87,7 +87,7 @@ impl EvaluatedCase<'_> {
         let (facts, all) = (self.packet?, memif::interfaces(self.case.inputs.view));
         let find = |location: Option<EndpointLocation<'_>>| {
             let id = location?.local_pod()?.id;
-            all.iter().find(|it| it.port.id == id)
+            all.iter().find(|it| it.interface.id == id)
         };
         let sender = find(self.from).filter(|it| it.status.client.is_some());
         let sender = sender.map(|_| "the sender's memif client gets the same verdict".to_owned());
@@ -114,10 +114,10 @@ impl EvaluatedCase<'_> {
         let facts = self.packet?;
         let to = self.to?;
         Some(match to {
-            EndpointLocation::LocalPod(port) => format!(
+            EndpointLocation::LocalPod(interface) => format!(
                 "{} is {}, on this node",
                 facts.to,
-                self.case.directory.name(port)
+                self.case.directory.name(interface)
             ),
             EndpointLocation::Remote(route) => format!(
                 "{} is behind node {} (source: {})",

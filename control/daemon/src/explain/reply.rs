@@ -8,9 +8,9 @@ use viaduct_api::explain::{
 use viaduct_api::policy::PolicyWhy;
 use viaduct_encap::icmp::IcmpError;
 use viaduct_encap::{OuterHeaders, ethernet};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_gossip::encode_hex;
-use viaduct_reconciler::PortState;
+use viaduct_reconciler::InterfaceState;
 use viaduct_router::{DatapathChoice, Exception, FallbackReason, FastPathMode, Verdict};
 use viaduct_services::Mechanism;
 
@@ -186,7 +186,7 @@ impl EvaluatedCase<'_> {
                 ),
                 _,
             ) => PacketVerdict::Kernel,
-            (_, Some(Verdict::Send(PortId::UNDERLAY))) => PacketVerdict::Sent,
+            (_, Some(Verdict::Send(InterfaceId::UNDERLAY))) => PacketVerdict::Sent,
             (_, Some(Verdict::Send(_))) => PacketVerdict::Delivered,
             (_, Some(Verdict::Exception(Exception::Fragment { .. }))) => PacketVerdict::Fragmented,
             _ => by_location,
@@ -239,17 +239,19 @@ impl EvaluatedCase<'_> {
     /// Returns the reason why the ingress interface has no eBPF program attached.
     fn not_attached(&self) -> Option<String> {
         let status = &self.case.inputs.view.agent;
-        if self.case.ingress == PortId::UNDERLAY {
+        if self.case.ingress == InterfaceId::UNDERLAY {
             let why = status.underlay_problem.as_ref()?;
             return Some(format!("the underlay cannot be used: {why}"));
         }
-        let port = status
-            .ports
+        let interface = status
+            .interfaces
             .iter()
             .find(|it| it.id == self.case.ingress.0)?;
-        match &port.state {
-            PortState::Kernel { reason } => Some(reason.clone()),
-            PortState::Up | PortState::Down { .. } => Some(FallbackReason::NotAttached.to_string()),
+        match &interface.state {
+            InterfaceState::Kernel { reason } => Some(reason.clone()),
+            InterfaceState::Up | InterfaceState::Down { .. } => {
+                Some(FallbackReason::NotAttached.to_string())
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use viaduct_api::explain::{LbMechanism, ServiceDecision};
 use viaduct_ir::{Frontend, NoBackendAction, Protocol, Service, Services};
-use viaduct_reconciler::PortStatus;
+use viaduct_reconciler::InterfaceStatus;
 use viaduct_services::{Client, Mechanism, mechanism};
 
 use super::ExplainInputs;
@@ -167,12 +167,12 @@ impl ServiceMatch {
     pub(super) fn mechanism_for_pod(
         &self,
         inputs: &ExplainInputs<'_>,
-        port: &PortStatus,
+        interface: &InterfaceStatus,
         source: IpAddr,
     ) -> Mechanism {
         let by = self.mechanism(inputs, Client::Pod);
         let containers = inputs.view.state.desired.containers();
-        let mut own = containers.filter(|(pod, _)| pod.name.as_deref() == Some(&*port.name));
+        let mut own = containers.filter(|(pod, _)| pod.name.as_deref() == Some(&*interface.name));
         let exclusion = match (by, own.find_map(|(_, it)| it.namespace.as_ref())) {
             (Mechanism::Socket, Some(it)) => inputs.services.socket_lb_exclusion(it.cookie),
             (Mechanism::Socket, None) => {

@@ -52,7 +52,7 @@ impl BackendResolver {
         let Some((protocol, _)) = policy_port(flow.protocol(), to.port) else {
             return;
         };
-        if is_pod || to.backend.is_some() || from.owner.port.is_none() || flow.network() != 0 {
+        if is_pod || to.backend.is_some() || from.owner.interface.is_none() || flow.network() != 0 {
             return;
         }
         let [client, server] = [from, to].map(|it| SocketAddr::new(it.address, it.port));

@@ -62,7 +62,7 @@ impl FlowEndpoint {
         let names = std::mem::take(&mut self.names);
         let before = std::mem::replace(self, Self { names, ..new });
         self.owner.pod = self.owner.pod.take().or(before.owner.pod);
-        self.owner.port = self.owner.port.take().or(before.owner.port);
+        self.owner.interface = self.owner.interface.take().or(before.owner.interface);
         self.owner.node = self.owner.node.take().or(before.owner.node);
         self.backend = self.backend.take().or(before.backend);
     }
@@ -75,13 +75,17 @@ impl FlowEndpoint {
 
     /// Converts this flow endpoint to the type that control socket replies use.
     pub(super) fn to_reply(&self) -> FlowEnd {
-        let AddressOwner { pod, port, node } = &self.owner;
+        let AddressOwner {
+            pod,
+            interface: endpoint,
+            node,
+        } = &self.owner;
         FlowEnd {
             address: self.address.to_string(),
             port: (self.port != 0).then_some(self.port),
             pod: pod.as_ref().map(ToString::to_string),
             namespace: pod.as_ref().map(|it| it.namespace.to_string()),
-            interface: port.as_deref().map(str::to_owned),
+            interface: endpoint.as_deref().map(str::to_owned),
             node: node.as_deref().map(str::to_owned),
             services: self.services.iter().map(ToString::to_string).collect(),
             domains: self.names.iter().map(ToString::to_string).collect(),

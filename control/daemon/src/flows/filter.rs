@@ -96,7 +96,7 @@ impl FlowEndpoint {
             .pod
             .as_ref()
             .is_some_and(|it| pod_matches(it, named))
-            || self.owner.port.as_deref() == Some(named)
+            || self.owner.interface.as_deref() == Some(named)
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
             port: 80,
             owner: AddressOwner {
                 pod: Some(pod),
-                port: None,
+                interface: None,
                 node: Some(node.into()),
             },
             services: services.iter().map(|it| (*it).into()).collect(),

@@ -104,8 +104,12 @@ impl Flow {
     pub(super) fn has_same_owners(&self, resolved: &ResolvedEndpoints, direction: usize) -> bool {
         let same = |old: &FlowEndpoint, new: &FlowEndpoint| {
             let pod = old.owner.pod.as_ref().zip(new.owner.pod.as_ref());
-            let port = old.owner.port.as_ref().zip(new.owner.port.as_ref());
-            pod.is_none_or(|(old, new)| old == new) && port.is_none_or(|(old, new)| old == new)
+            let interface = old
+                .owner
+                .interface
+                .as_ref()
+                .zip(new.owner.interface.as_ref());
+            pod.is_none_or(|(old, new)| old == new) && interface.is_none_or(|(old, new)| old == new)
         };
         same(&self.ends[direction], &resolved.source)
             && same(&self.ends[1 - direction], &resolved.destination)

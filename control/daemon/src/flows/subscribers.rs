@@ -9,7 +9,7 @@ use anyhow::ensure;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use viaduct_api::flows::{FlowVerdict, PacketSubscription, UnknownFilterName, WatchEvent};
 use viaduct_api::socket::to_json;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_router::{
     self as router, DropSample, MAX_SAMPLE_LEN, Observer, PacketSample, SampleFilter,
 };
@@ -272,8 +272,8 @@ impl PacketTracer {
             return;
         }
         let sender = match dropped.ingress {
-            PortId::UNDERLAY => None,
-            PortId(port) => ipcache.pod_by_port(port).and_then(|it| it.ifindex),
+            InterfaceId::UNDERLAY => None,
+            InterfaceId(port) => ipcache.pod_by_interface(port).and_then(|it| it.ifindex),
         };
         let sender = sender.map_or(router::FlowOrigin::Host, router::FlowOrigin::Pod);
         if let Some(packet) = TracedPacket::from_drop_sample(dropped, sender) {

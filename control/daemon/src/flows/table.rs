@@ -6,7 +6,7 @@ use std::collections::hash_map::Entry;
 use std::hash::Hash;
 
 use ahash::HashMap;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_router::{
     DropReason, DropSample, FiveTuple, FlowCounts, FlowKey, FlowOrigin, WallClock,
 };
@@ -252,8 +252,8 @@ impl RecentFlows {
         ends: &FiveTuple,
         ipcache: &IpCache,
     ) -> Option<(u64, usize)> {
-        if dropped.ingress != PortId::UNDERLAY {
-            let local = ipcache.pod_by_port(dropped.ingress.0)?;
+        if dropped.ingress != InterfaceId::UNDERLAY {
+            let local = ipcache.pod_by_interface(dropped.ingress.0)?;
             let forged = !local.addresses.contains(&ends.source);
             let sender = local.ifindex.map(FlowOrigin::Pod).filter(|_| forged);
             let (identity, way) = BiflowKey::from_tuple(ends, local.network, sender);

@@ -102,7 +102,11 @@ async fn desired_checks(handler: &ControlHandler) -> BTreeMap<u16, HealthCheckSt
     let mut troubles = handler.troubles().await;
     // Stale rules still forward, and one object can stall the updates of all nodes at once.
     let agent = handler.agent.get();
-    if agent.slow_path.as_ref().is_some_and(|it| it.only_stale) {
+    if agent
+        .kernel_fallback
+        .as_ref()
+        .is_some_and(|it| it.only_stale)
+    {
         troubles.retain(|it| it.key != "nftables");
     }
     let healthy = not_ready(&troubles).is_none();

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use ahash::{HashMap, HashSet};
 use viaduct_ir::changes;
 use viaduct_model::{Cluster, ObjectName};
-use viaduct_reconciler::{AgentStatus, PortState};
+use viaduct_reconciler::{AgentStatus, InterfaceState};
 
 pub(crate) use self::dns_proxy::ProxiedQuery;
 pub(crate) use self::domain_names::{NamedDestination, PLACEHOLDERS, names_of, parse_domain};
@@ -63,7 +63,7 @@ pub(crate) enum AddressLocation {
 pub(crate) struct AddressOwner {
     pub(crate) pod: Option<ObjectName>,
     /// The name of the pod's Viaduct port (pod interface), if the pod runs on this node.
-    pub(crate) port: Option<Arc<str>>,
+    pub(crate) interface: Option<Arc<str>>,
     pub(crate) node: Option<Arc<str>>,
 }
 
@@ -198,24 +198,24 @@ impl IpCache {
         self.networks = networks.collect();
         self.by_interface.clear();
         let pods = PodLookup::new(state);
-        for port in &agent.ports {
-            let Some(network) = self.network(&port.network) else {
+        for interface in &agent.interfaces {
+            let Some(network) = self.network(&interface.network) else {
                 continue;
             };
             let local = Arc::new(CachedLocalPod {
-                id: port.id,
-                ifindex: port.attached_index,
-                name: port.name.as_str().into(),
-                pod: pods.by_port(port).cloned(),
+                id: interface.id,
+                ifindex: interface.attached_index,
+                name: interface.name.as_str().into(),
+                pod: pods.by_interface(interface).cloned(),
                 network,
-                addresses: port.addresses.clone(),
-                policy_enforced: matches!(port.state, PortState::Kernel { .. }),
+                addresses: interface.addresses.clone(),
+                policy_enforced: matches!(interface.state, InterfaceState::Kernel { .. }),
             });
-            for address in &port.addresses {
+            for address in &interface.addresses {
                 let locals = &mut self.networks[network].locals;
                 locals.insert(*address, Arc::clone(&local));
             }
-            if let Some(index) = port.attached_index {
+            if let Some(index) = interface.attached_index {
                 self.by_interface.insert(index, local);
             }
         }
@@ -250,7 +250,7 @@ impl IpCache {
 
     /// Returns the local pod whose interface has the datapath port ID `id`, if an eBPF program is
     /// attached to that interface.
-    pub(crate) fn pod_by_port(&self, id: u16) -> Option<&Arc<CachedLocalPod>> {
+    pub(crate) fn pod_by_interface(&self, id: u16) -> Option<&Arc<CachedLocalPod>> {
         self.by_interface.values().find(|it| it.id == id)
     }
 
@@ -275,7 +275,7 @@ impl IpCache {
             AddressLocation::LocalPod(local) => self.local_owner(local),
             AddressLocation::Remote(route) => AddressOwner {
                 pod: self.pods.get(&address).and_then(|it| it.last()).cloned(),
-                port: None,
+                interface: None,
                 node: Some(Arc::clone(&route.node)),
             },
             AddressLocation::Host => AddressOwner {
@@ -294,7 +294,7 @@ impl IpCache {
     pub(crate) fn local_owner(&self, local: &CachedLocalPod) -> AddressOwner {
         AddressOwner {
             pod: local.pod.clone(),
-            port: Some(Arc::clone(&local.name)),
+            interface: Some(Arc::clone(&local.name)),
             node: Some(Arc::clone(&self.node)),
         }
     }

@@ -2,7 +2,7 @@
 
 use ahash::HashMap;
 use viaduct_model::{Labels, ObjectName};
-use viaduct_reconciler::PortStatus;
+use viaduct_reconciler::InterfaceStatus;
 
 use crate::orchestrator::StateSnapshot;
 use crate::state::local_pods::object_name;
@@ -19,9 +19,9 @@ pub(crate) struct PodLookup<'a> {
 impl<'a> PodLookup<'a> {
     pub(crate) fn new(state: &'a StateSnapshot) -> Self {
         let containers = state.desired.containers();
-        let named = containers.filter_map(|(port, it)| {
+        let named = containers.filter_map(|(interface, it)| {
             let pod = it.pod.as_ref()?;
-            Some((port.name.as_deref()?, object_name(pod)))
+            Some((interface.name.as_deref()?, object_name(pod)))
         });
         Self {
             state,
@@ -32,11 +32,11 @@ impl<'a> PodLookup<'a> {
     /// Returns the name of the pod behind a local port (pod interface). Uses the name from the
     /// container runtime if there is one, and otherwise looks up the port's address among the
     /// cluster's pods.
-    pub(crate) fn by_port(&self, port: &PortStatus) -> Option<&ObjectName> {
-        let named = self.from_runtime.get(&*port.name);
+    pub(crate) fn by_interface(&self, interface: &InterfaceStatus) -> Option<&ObjectName> {
+        let named = self.from_runtime.get(&*interface.name);
         named.or_else(|| {
             let mut pods = self.state.pods.iter();
-            let has = |it| port.addresses.contains(it);
+            let has = |it| interface.addresses.contains(it);
             let found = pods.find(|(_, it)| !it.host_network && it.addresses.iter().any(has));
             found.map(|(name, _)| name)
         })

@@ -2,7 +2,7 @@
 
 use viaduct_config::Config;
 use viaduct_model::{DATAPATH_ANNOTATION, DatapathPreference, ObjectName, ObjectRef, Pod, Problem};
-use viaduct_reconciler::PortOptions;
+use viaduct_reconciler::InterfaceOptions;
 
 /// Returns whether `pod` is on this node and has the annotation.
 pub(crate) fn is_annotated(config: &Config, pod: &Pod) -> bool {
@@ -15,7 +15,7 @@ pub(crate) fn problem(
     config: &Config,
     name: &ObjectName,
     pod: &Pod,
-    port: Option<&PortOptions>,
+    interface: Option<&InterfaceOptions>,
 ) -> Option<Problem> {
     let (cause, fix) = if pod.datapath == Some(DatapathPreference::Invalid) {
         (
@@ -30,9 +30,9 @@ pub(crate) fn problem(
         )
     } else if pod.host_network {
         ("the pod uses the host's network", "turn `hostNetwork` off")
-    } else if port.is_some_and(|it| it.has_limit()) {
+    } else if interface.is_some_and(|it| it.has_limit()) {
         ("the pod has a bandwidth limit", "remove the limit")
-    } else if !config.hooks.settled {
+    } else if !config.ebpf.fast_path {
         ("the fast path is off", "set `fast_path = true` in [ebpf]")
     } else {
         return None;

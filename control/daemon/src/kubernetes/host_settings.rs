@@ -60,7 +60,7 @@ pub(crate) fn host_settings(
             entries.push(entry(true, None));
         }
     }
-    let (network, kernel) = (config.networks.first(), &config.slow_path);
+    let (network, kernel) = (config.networks.first(), &config.kernel_fallback);
     Some(Arc::new(HostSettings {
         failsafe: entries
             .iter()

@@ -70,7 +70,7 @@ pub(super) async fn apply<'a>(
     // A pod's policies are installed before it is connected, and stay until it is disconnected.
     let has_new_merge = !Arc::ptr_eq(&installed.merged, &plan.merged);
     let changes_pods = plan.is_change
-        || (has_new_merge && plan.merged.wanted.ports != installed.merged.wanted.ports);
+        || (has_new_merge && plan.merged.wanted.interfaces != installed.merged.wanted.interfaces);
     let interim = match (&installed.policies, &plan.policies) {
         (Some(old), Some(new)) if changes_pods => Some(Arc::new(new.merged_with(old))),
         _ => plan.policies.clone(),

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use viaduct_cni::protocol::AttachmentId;
 use viaduct_config::Endpoint;
 use viaduct_netlink::{Kernel, KernelError};
-use viaduct_reconciler::PortState;
+use viaduct_reconciler::InterfaceState;
 
 use super::Orchestrator;
 use super::handle::{ChangeReplySender, ContainerRequest};
@@ -36,9 +36,11 @@ impl Orchestrator {
         let status = self.status.get();
         let mut missing = Vec::new();
         for (_, ContainerRecord { id, attached, .. }) in self.inputs.desired.containers() {
-            let mut ports = status.ports.iter();
-            let port = ports.find(|port| port.interface == attached.host_interface);
-            if port.is_some_and(|port| matches!(port.state, PortState::Down { .. }))
+            let mut interfaces = status.interfaces.iter();
+            let interface =
+                interfaces.find(|interface| interface.interface == attached.host_interface);
+            if interface
+                .is_some_and(|interface| matches!(interface.state, InterfaceState::Down { .. }))
                 && is_interface_gone(&attached.host_interface).await
             {
                 missing.push(id.clone());
@@ -129,13 +131,13 @@ impl Orchestrator {
         let mut done = Vec::new();
         for PendingAttach { container, reply } in attaching {
             let (endpoint, ContainerRecord { id, .. }) = &*container;
-            let mut ports = status.ports.iter();
-            let port = ports.find(|port| port.interface == endpoint.interface);
-            let problem = match port.map(|port| &port.state) {
-                Some(PortState::Up | PortState::Kernel { .. }) => {
+            let mut interfaces = status.interfaces.iter();
+            let interface = interfaces.find(|interface| interface.interface == endpoint.interface);
+            let problem = match interface.map(|interface| &interface.state) {
+                Some(InterfaceState::Up | InterfaceState::Kernel { .. }) => {
                     unsaved.as_deref().map(str::to_owned)
                 }
-                Some(PortState::Down { reason, .. }) => Some(reason.clone()),
+                Some(InterfaceState::Down { reason, .. }) => Some(reason.clone()),
                 None => Some("the agent has no pod interface for it".to_owned()),
             };
             if problem.is_some() {

@@ -58,7 +58,7 @@ fn options(more: &str) -> AgentOptions {
     inputs.cluster = Some(state);
     inputs.dns = config.dns.iter().flat_map(|it| it.listen.clone()).collect();
     assert_eq!(start(inputs, &mut options).installed.merged.refused, []);
-    options.ports[0].host_ports = host_ports();
+    options.interfaces[0].host_ports = host_ports();
     options
 }
 
@@ -156,7 +156,7 @@ fn nftables_beside_kube_proxy() {
 /// failed bandwidth limit, a pod on the SNAT address, a routed pool, and the DNS proxy.
 fn table_with_rare_rules(more: &str) -> Table {
     let mut options = options(&format!("cilium_policies = true\n{more}[encryption]\n"));
-    for pod in options.ports.iter_mut().filter(|it| it.network == 0) {
+    for pod in options.interfaces.iter_mut().filter(|it| it.network == 0) {
         pod.granted_sources.push("203.0.113.0/24".parse().unwrap());
         pod.endpoint.addresses.push([10, 244, 1, 1].into());
         pod.endpoint.egress = Some(RateConfig {

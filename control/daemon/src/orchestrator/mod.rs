@@ -200,7 +200,12 @@ impl Orchestrator {
         }
         self.inputs.read_host();
         let status = self.status.get();
-        if let Some(desired) = self.inputs.desired.with_interfaces(&status.ports).await {
+        if let Some(desired) = self
+            .inputs
+            .desired
+            .with_interfaces(&status.interfaces)
+            .await
+        {
             self.inputs.desired = Arc::new(desired);
             self.save();
         }

@@ -43,7 +43,7 @@ impl InitialState {
         let store = async |step| {
             match (step, &mut options.fallback) {
                 (Step::PodsAndRoutes(wanted), _) => {
-                    options.ports.clone_from(&wanted.ports);
+                    options.interfaces.clone_from(&wanted.interfaces);
                     options.routes = Arc::new(wanted.routes.clone());
                 }
                 (Step::DnsFallbacks(servers), Some(it)) => it.dns_fallbacks.clone_from(servers),

@@ -85,7 +85,9 @@ impl Orchestrator {
             }
             Step::PodsAndRoutes(wanted) => {
                 let routes = wanted.routes.clone();
-                self.agent.reconfigure(wanted.ports.clone(), routes).await?;
+                self.agent
+                    .reconfigure(wanted.interfaces.clone(), routes)
+                    .await?;
             }
         }
         Ok(())

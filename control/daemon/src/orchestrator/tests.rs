@@ -98,7 +98,7 @@ fn describe(step: &Step<'_>) -> Option<String> {
         Step::Egress(rules) => ("egress", rules.pods.keys().copied().collect()),
         Step::Policies(policies) => ("policies", policies.isolated.keys().copied().collect()),
         Step::PodsAndRoutes(wanted) => {
-            let addresses = wanted.ports.iter().flat_map(|it| it.addresses.clone());
+            let addresses = wanted.interfaces.iter().flat_map(|it| it.addresses.clone());
             ("connect", addresses.collect())
         }
     };
@@ -166,7 +166,7 @@ fn the_reconciler_starts_with_the_whole_plan() {
     let mut node = Node::start(objects(&format!("{POLICIES}{SERVICE}")), ROUTE);
     let options = &node.options;
     let fallback = options.fallback.as_ref().unwrap();
-    assert_eq!((options.ports.len(), options.routes.len()), (1, 1));
+    assert_eq!((options.interfaces.len(), options.routes.len()), (1, 1));
     assert!(!fallback.services.as_ref().unwrap().services.is_empty());
     assert_eq!(fallback.egress.as_ref().unwrap().pods.len(), 1);
     let policies = &fallback.policies.as_ref().unwrap().policies;

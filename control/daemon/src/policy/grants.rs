@@ -23,8 +23,8 @@ pub(crate) fn granted_pods(config: &Config, cluster: &Cluster) -> Arc<[GrantedPo
             }));
         }
         let local = config.pods.iter().filter(|it| it.network == 0);
-        let by_port_name = local.filter(|it| grant.selects(None, &it.name));
-        let addresses: BTreeSet<&IpAddr> = by_port_name.flat_map(|it| &it.addresses).collect();
+        let by_interface_name = local.filter(|it| grant.selects(None, &it.name));
+        let addresses: BTreeSet<&IpAddr> = by_interface_name.flat_map(|it| &it.addresses).collect();
         if !addresses.is_empty() {
             let has_address = |pod: &Pod| pod.addresses.iter().any(|it| addresses.contains(it));
             selected.extend(cluster.pods.iter().filter(|(_, pod)| has_address(pod)));

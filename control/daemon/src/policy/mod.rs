@@ -58,7 +58,7 @@ impl LocalPodAddresses {
             |name: &String| config.networks.iter().skip(1).any(|it| it.name == *name);
         let containers = || {
             let all = desired.containers();
-            all.filter(|(port, _)| !port.network.as_ref().is_some_and(is_secondary))
+            all.filter(|(interface, _)| !interface.network.as_ref().is_some_and(is_secondary))
                 .map(|(_, it)| it)
         };
         for container in containers() {

@@ -20,7 +20,7 @@ pub(super) fn findings(config: &Config, running: bool) -> Vec<Finding> {
     if let Err(error) = key_file::read(&key_file::path(encryption, &config.node.name)) {
         findings.push(Finding::error(format!("{error:#}")));
     }
-    if config.slow_path.on_exit == OnExit::Remove {
+    if config.kernel_fallback.on_exit == OnExit::Remove {
         findings.push(Finding::warning(
             "kernel_fallback.on_exit is \"remove\", so a stopped agent also removes the encryption, and \
              running pods' packets may follow the default route: use it only to uninstall",

@@ -39,7 +39,7 @@ pub(crate) async fn check_interfaces(
             format!("underlay {}: {reason}", underlay.interface),
         );
     }
-    for (pod, reason) in &seen.port_problems {
+    for (pod, reason) in &seen.interface_problems {
         let pod = &config.pods[*pod];
         problem(
             pod.line,
@@ -53,7 +53,7 @@ pub(crate) async fn check_interfaces(
     findings.extend(check_vxlan_port(kernel, config).await?);
     // Programs of this node's running or previous agent are not a conflict.
     let own = attached_program_ids(&config.runtime.pin_directory(&config.node.name));
-    for link in seen.ports.iter().chain([&seen.underlay]).flatten() {
+    for link in seen.interfaces.iter().chain([&seen.underlay]).flatten() {
         if let Some(text) = foreign_xdp(link, &own) {
             findings.push(Finding::warning(text));
         }
@@ -65,7 +65,8 @@ pub(crate) async fn check_interfaces(
 /// makes the port appear bound, but causes no warning, because VXLAN devices can share a port.
 async fn check_vxlan_port(kernel: &Kernel, config: &Config) -> anyhow::Result<Option<Finding>> {
     let network = config.networks.first();
-    let Some(network) = network.filter(|it| config.slow_path.enabled && is_udp_port_taken(it.port))
+    let Some(network) =
+        network.filter(|it| config.kernel_fallback.enabled && is_udp_port_taken(it.port))
     else {
         return Ok(None);
     };

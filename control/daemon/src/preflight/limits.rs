@@ -102,7 +102,7 @@ fn too_little_memory(options: &RouterOptions, pods: usize, available: u64) -> Op
         "{} workers with room for {} pods need {} of memory, and {} are available: reduce workers.count or \
          workers.max_pods, or ebpf.max_flows",
         options.workers,
-        options.max_ports,
+        options.max_pods,
         megabytes(wanted),
         megabytes(available)
     );
@@ -125,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    fn options(workers: usize, max_ports: usize) -> RouterOptions {
+    fn options(workers: usize, max_pods: usize) -> RouterOptions {
         RouterOptions {
             underlay: viaduct_router::AttachHook::Xdp,
             fast_path: true,
@@ -141,8 +141,8 @@ mod tests {
             workers,
             cpus: None,
             adaptive: true,
-            gather: Duration::ZERO,
-            max_ports,
+            batch_delay: Duration::ZERO,
+            max_pods,
             flow_cache: 4096,
             max_flows: viaduct_router::MIN_DEFAULT_FLOWS,
             heartbeat_timeout: Duration::from_secs(1),

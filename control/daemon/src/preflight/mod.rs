@@ -80,7 +80,7 @@ pub(crate) fn findings(config: &Config, running: bool) -> Vec<Finding> {
         let error = listen(it.listen).err()?;
         Some(Finding::warning(status_page_bind_error(it.listen, &error)))
     }));
-    if config.slow_path.enabled && !is_on_path("nft") {
+    if config.kernel_fallback.enabled && !is_on_path("nft") {
         findings.push(Finding::warning(
             "nft is not in PATH: the host's firewall rules cannot be checked; install nftables",
         ));

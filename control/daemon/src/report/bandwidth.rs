@@ -10,14 +10,14 @@ use crate::problem::{NodeProblem, Subject};
 pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>) {
     let (mut of_objects, mut of_node) = (Vec::new(), Vec::new());
     let pods = std::cell::LazyCell::new(|| PodLookup::new(view.state));
-    for port in &view.agent.ports {
+    for interface in &view.agent.interfaces {
         let shaping = &view.agent.shaping;
-        let Some(error) = shaping.failed.get(&port.name) else {
+        let Some(error) = shaping.failed.get(&interface.name) else {
             continue;
         };
-        let state = if shaping.policed.contains(&port.name) {
+        let state = if shaping.policed.contains(&interface.name) {
             "policed instead of shaped"
-        } else if view.agent.slow_path.is_some() {
+        } else if view.agent.kernel_fallback.is_some() {
             "blocked"
         } else if let Some(error) = &shaping.block_error {
             &format!("unlimited in its traffic with hosts, which nftables cannot block ({error})")
@@ -27,7 +27,10 @@ pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodePro
         let cause = format!("its bandwidth limit cannot be applied: {error}");
         let fix = "load the modules sch_tbf, ifb, cls_u32 and act_mirred, and remove any other \
                    root qdisc from the pod's interface";
-        if let Some(name) = pods.by_port(port).filter(|_| view.state.cluster.is_some()) {
+        if let Some(name) = pods
+            .by_interface(interface)
+            .filter(|_| view.state.cluster.is_some())
+        {
             let (pod, effect) = (
                 ObjectRef::new("v1", "Pod", name.clone()),
                 format!("the pod is {state}"),
@@ -40,7 +43,7 @@ pub(super) fn unshaped_pods(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodePro
                 fix,
             ));
         } else {
-            let text = format!("pod {} is {state}, because {cause}", port.name);
+            let text = format!("pod {} is {state}, because {cause}", interface.name);
             of_node.push(NodeProblem::minor(
                 Subject::Kernel,
                 text,

@@ -42,9 +42,13 @@ impl ConntrackUsage {
 
 /// Returns a problem for each pod IP whose new flows the conntrack quota drops.
 pub(super) fn quota_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
-    let denied = view.agent.slow_path.iter().flat_map(|it| &it.over_quota);
+    let denied = view
+        .agent
+        .kernel_fallback
+        .iter()
+        .flat_map(|it| &it.over_quota);
     let problems = denied.map(|address| {
-        let local = (view.agent.ports.iter()).find(|it| it.has_source(*address));
+        let local = (view.agent.interfaces.iter()).find(|it| it.has_source(*address));
         let pod = local.map_or("on another node", |it| &it.name);
         let text = format!(
             "the conntrack table is nearly full, and the pod {pod} ({address}) is above its share: \

@@ -1,6 +1,6 @@
 //! Reports the health of the workers and the eBPF maps.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_router::{Router, WorkerHealth, WorkerLiveness};
 
 use super::ReportView;
@@ -13,9 +13,9 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let router = view.router.lock();
     let workers = router.workers.health();
     let maps = router.programs.problems();
-    let without_sockets = view.agent.ports.iter().filter_map(|pod| {
+    let without_sockets = view.agent.interfaces.iter().filter_map(|pod| {
         let attached = router
-            .attached(PortId(pod.id))
+            .attached(InterfaceId(pod.id))
             .filter(|it| !it.has_sockets())?;
         let (name, why) = (&pod.name, attached.reason.as_ref()?);
         Some(format!(
@@ -51,12 +51,12 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
 
 /// Returns the problem of the first unhealthy worker thread, if the interface `port` is attached.
 /// Any worker may get its flows.
-pub(super) fn port_problem(
+pub(super) fn interface_problem(
     router: &Router,
     workers: &[WorkerHealth],
-    port: PortId,
+    interface: InterfaceId,
 ) -> Option<String> {
-    router.attached(port)?;
+    router.attached(interface)?;
     (0..)
         .zip(workers)
         .find_map(|(index, worker)| worker_problem(index, worker))

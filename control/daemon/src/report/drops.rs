@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::bail;
 use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::drops::{DeniedBy, DropRow, DropVerdict, Drops};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_ir::RuleDrop;
 use viaduct_model::ObjectName;
 use viaduct_policy::{Direction, selecting_host_policies, selecting_policies};
-use viaduct_reconciler::{DenyCounter, DropCounters, PortStatus};
+use viaduct_reconciler::{DenyCounter, DropCounters, InterfaceStatus};
 use viaduct_router::{BpfVerdictCounts, DropReason, DsrDrops, Router, SocketTotals};
 
 use super::ReportView;
@@ -23,7 +23,7 @@ use crate::process::procfs;
 
 /// The name and description of the drop reason for an interface that exceeds its share of the
 /// upcall veth. The upcall veth is the device that queues packets for the userspace workers.
-pub(super) const TRUNK_FULL: (&str, &str) = (
+pub(super) const UPCALL_FULL: (&str, &str) = (
     "trunk-full",
     "The interface used up its share of the queue to the workers: it sends faster than they \
      process its packets.",
@@ -41,7 +41,7 @@ const HOST: &str = "(host)";
 /// Builds the reply to `viaduct drops`.
 pub(crate) fn drops(view: &ReportView<'_>, counters: &DropCounters) -> Drops {
     let mut list = datapath_rows(view);
-    let all = DropRowPort::named(ALL);
+    let all = DropRowInterface::named(ALL);
     list.extend(counters.by_reason.iter().map(|(it, chains)| {
         let packets = chains.values().sum();
         row(&all, DropVerdict::Kernel, it.label(), packets, it.meaning())
@@ -69,44 +69,50 @@ fn sum_over_chains(counters: &[DenyCounter]) -> Vec<DenyCounter> {
 fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
     let router = view.router.lock();
     let pods = PodLookup::new(view.state);
-    let mut ports = vec![(PortId::UNDERLAY, DropRowPort::named("underlay"))];
-    ports.extend(view.agent.ports.iter().map(|it| {
-        let port = DropRowPort {
+    let mut interfaces = vec![(InterfaceId::UNDERLAY, DropRowInterface::named("underlay"))];
+    interfaces.extend(view.agent.interfaces.iter().map(|it| {
+        let interface = DropRowInterface {
             name: &it.name,
-            pod: pods.by_port(it).map(ToString::to_string),
+            pod: pods.by_interface(it).map(ToString::to_string),
         };
-        (PortId(it.id), port)
+        (InterfaceId(it.id), interface)
     }));
     let mut list = Vec::new();
-    let present = ports.iter();
-    let present = present.map(|(id, port)| (port, router.port_totals(*id)));
-    let gone = (&DropRowPort::named("(gone)"), router.retired.totals());
-    for (port, totals) in present.chain([gone]) {
+    let present = interfaces.iter();
+    let present = present.map(|(id, interface)| (interface, router.interface_totals(*id)));
+    let gone = (&DropRowInterface::named("(gone)"), router.retired.totals());
+    for (interface, totals) in present.chain([gone]) {
         for (verdict, counts) in [
             (DropVerdict::Dropped, totals.drops),
             (DropVerdict::Punted, totals.punts),
         ] {
             list.extend(counts.into_iter().map(|(reason, packets)| {
-                row(port, verdict, reason.label(), packets, reason.sentence())
+                row(
+                    interface,
+                    verdict,
+                    reason.label(),
+                    packets,
+                    reason.sentence(),
+                )
             }));
         }
     }
-    for (id, port) in &ports {
+    for (id, interface) in &interfaces {
         let refused = router.fast_path_totals(*id).refused;
-        let (reason, meaning) = TRUNK_FULL;
-        list.push(row(port, DropVerdict::Hook, reason, refused, meaning));
+        let (reason, meaning) = UPCALL_FULL;
+        list.push(row(interface, DropVerdict::Hook, reason, refused, meaning));
         let at_tap = router.memif_status(*id).map_or(0, |it| it.tap_drops);
         let (reason, meaning) = TAP_FULL;
-        list.push(row(port, DropVerdict::Kernel, reason, at_tap, meaning));
-        for (reason, packets) in shaping_drops(view, port.name) {
+        list.push(row(interface, DropVerdict::Kernel, reason, at_tap, meaning));
+        for (reason, packets) in shaping_drops(view, interface.name) {
             let (label, meaning) = (reason.label(), reason.sentence());
-            list.push(row(port, DropVerdict::Kernel, label, packets, meaning));
+            list.push(row(interface, DropVerdict::Kernel, label, packets, meaning));
         }
         for (verdict, reason, packets, meaning) in socket_drops(router.socket_totals(*id)) {
-            list.push(row(port, verdict, reason, packets, meaning));
+            list.push(row(interface, verdict, reason, packets, meaning));
         }
     }
-    let all = DropRowPort::named(ALL);
+    let all = DropRowInterface::named(ALL);
     let in_ebpf = bpf_drops(router.programs.outcomes()).into_iter();
     for (reason, packets, meaning) in in_ebpf.chain(dsr_drops(view.dsr_drops)) {
         list.push(row(&all, DropVerdict::Xdp, reason, packets, meaning));
@@ -156,7 +162,7 @@ pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
 /// of eBPF verdicts do not serve, because they count a GSO packet as one, and include host traffic.
 fn datapath_packets(view: &ReportView<'_>, router: &Router) -> DatapathPackets {
     let at_vxlan_devices = || -> u64 {
-        let fallback = view.agent.slow_path.iter();
+        let fallback = view.agent.kernel_fallback.iter();
         let devices = fallback.flat_map(|it| procfs::interface_counters(&it.devices));
         devices.map(|(_, it)| it.received[0]).sum()
     };
@@ -164,7 +170,7 @@ fn datapath_packets(view: &ReportView<'_>, router: &Router) -> DatapathPackets {
         .left_to_kernel()
         .map_or_else(at_vxlan_devices, |it| it.0);
     DatapathPackets {
-        fast_path: router.fast_path_totals(PortId::UNDERLAY).rx_packets
+        fast_path: router.fast_path_totals(InterfaceId::UNDERLAY).rx_packets
             + router.pod_fast_path_totals().rx_packets,
         workers: router.workers.totals().iter().map(|it| it.rx_packets).sum(),
         kernel: from_tunnel + router.left_to_kernel_by_pods().0,
@@ -175,7 +181,7 @@ fn datapath_packets(view: &ReportView<'_>, router: &Router) -> DatapathPackets {
 /// that share those rules.
 pub(super) struct PolicyDenials<'a> {
     pub(super) count: &'a DenyCounter,
-    ports: Vec<&'a PortStatus>,
+    interfaces: Vec<&'a InterfaceStatus>,
     pub(super) pods: Vec<&'a ObjectName>,
     /// The names of the policies that select the pods, separated by commas.
     pub(super) policies: String,
@@ -188,14 +194,18 @@ impl<'a> PolicyDenials<'a> {
         counts: &'a [DenyCounter],
     ) -> Vec<Self> {
         let refused = counts.iter().map(|count| {
-            let ports = view.agent.ports.iter();
-            let is_its =
-                |port: &&PortStatus| port.addresses.iter().any(|it| count.pods.contains(it));
-            let ports: Vec<_> = ports.filter(is_its).collect();
+            let interfaces = view.agent.interfaces.iter();
+            let is_its = |interface: &&InterfaceStatus| {
+                interface.addresses.iter().any(|it| count.pods.contains(it))
+            };
+            let interfaces: Vec<_> = interfaces.filter(is_its).collect();
             Self {
                 count,
-                pods: ports.iter().filter_map(|port| pods.by_port(port)).collect(),
-                ports,
+                pods: interfaces
+                    .iter()
+                    .filter_map(|interface| pods.by_interface(interface))
+                    .collect(),
+                interfaces,
                 policies: String::new(),
             }
         });
@@ -243,8 +253,8 @@ fn policy_row(denials: &PolicyDenials<'_>) -> DropRow {
         (true, true) => "connections to the host",
         (false, true) => "connections from the host",
     };
-    let port = DropRowPort {
-        name: match &denials.ports[..] {
+    let interface = DropRowInterface {
+        name: match &denials.interfaces[..] {
             [one] => &one.name,
             _ if is_host => HOST,
             _ => SEVERAL,
@@ -285,18 +295,18 @@ fn policy_row(denials: &PolicyDenials<'_>) -> DropRow {
             policies: denials.policies.clone(),
             rule: denials.count.rule.clone(),
         }),
-        ..row(&port, verdict, reason, packets, &meaning)
+        ..row(&interface, verdict, reason, packets, &meaning)
     }
 }
 
 /// The port (interface) to which a row of `viaduct drops` is attributed.
-struct DropRowPort<'a> {
+struct DropRowInterface<'a> {
     name: &'a str,
     /// The Kubernetes name of the port's pod.
     pod: Option<String>,
 }
 
-impl<'a> DropRowPort<'a> {
+impl<'a> DropRowInterface<'a> {
     /// Creates the port (interface) for a row of `viaduct drops`, with the given `name` and no pod.
     const fn named(name: &'a str) -> Self {
         Self { name, pod: None }
@@ -304,15 +314,15 @@ impl<'a> DropRowPort<'a> {
 }
 
 fn row(
-    port: &DropRowPort<'_>,
+    interface: &DropRowInterface<'_>,
     verdict: DropVerdict,
     reason: &str,
     packets: u64,
     meaning: &str,
 ) -> DropRow {
     DropRow {
-        port: port.name.to_owned(),
-        pod: port.pod.clone(),
+        port: interface.name.to_owned(),
+        pod: interface.pod.clone(),
         verdict,
         reason: reason.to_owned(),
         packets,
@@ -367,8 +377,8 @@ pub(super) fn socket_drops(
 /// the valid ones.
 pub(crate) fn check_reason(named: Option<&str>) -> anyhow::Result<()> {
     let workers = DropReason::ALL.iter().map(|it| it.label());
-    let hooks = bpf_drops(BpfVerdictCounts::default()).map(|(name, ..)| name);
-    let all: BTreeSet<&str> = workers.chain(hooks).chain([TRUNK_FULL.0]).collect();
+    let fast_path = bpf_drops(BpfVerdictCounts::default()).map(|(name, ..)| name);
+    let all: BTreeSet<&str> = workers.chain(fast_path).chain([UPCALL_FULL.0]).collect();
     if let Some(named) = named.filter(|it| !all.contains(it)) {
         if matches!(named, "ingress" | "egress") {
             bail!("--reason: {named:?} counts network policy denials; use --verdict denied");
@@ -412,7 +422,7 @@ pub(super) fn bpf_drops(outcomes: BpfVerdictCounts) -> [(&'static str, u64, &'st
         spoofed,
         unknown_vtep,
         tunnel_from_pod,
-        no_slow_path,
+        no_kernel_fallback,
         multicast,
         vlan_tagged,
         malformed,
@@ -446,7 +456,7 @@ pub(super) fn bpf_drops(outcomes: BpfVerdictCounts) -> [(&'static str, u64, &'st
         ),
         (
             "no-slow-path",
-            no_slow_path,
+            no_kernel_fallback,
             "This network has no kernel fallback, and the packet was not for the workers.",
         ),
         (

@@ -1,10 +1,10 @@
 //! Reports the pods' memif interfaces, and the pods that requested one in vain.
 
-use viaduct_api::ports::Memif;
+use viaduct_api::interfaces::Memif;
 use viaduct_config::MemifPorts;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_model::Problem;
-use viaduct_reconciler::PortStatus;
+use viaduct_reconciler::InterfaceStatus;
 
 use super::ReportView;
 use crate::ipcache::PodLookup;
@@ -20,41 +20,51 @@ pub(super) const TAP_FULL: (&str, &str) = (
 
 /// A pod's memif interface.
 pub(crate) struct MemifInterface<'a> {
-    pub(crate) port: &'a PortStatus,
+    pub(crate) interface: &'a InterfaceStatus,
     pub(crate) ranges: &'a MemifPorts,
     pub(crate) status: Memif,
 }
 
 /// Returns the memif interfaces. Takes the router's lock.
 pub(crate) fn interfaces<'a>(view: &'a ReportView<'_>) -> Vec<MemifInterface<'a>> {
-    let all = view.state.merged.wanted.ports.iter().filter_map(|wanted| {
-        let ranges = wanted.memif_ports.as_ref()?;
-        let port = view.agent.ports.iter().find(|it| it.name == wanted.name)?;
-        let it = view.router.lock().memif_status(PortId(port.id));
-        let it = it.unwrap_or_default();
-        let disconnects = it.disconnects.into_iter();
-        let status = Memif {
-            ports: ranges.to_string(),
-            listening: it.listening,
-            error: it.error,
-            client: it.client,
-            rx_workers: it.rx_workers,
-            tx_workers: it.tx_workers,
-            region_bytes: it.region_bytes,
-            rx_packets: it.rx_packets,
-            rx_ordinary: it.rx_ordinary,
-            tx_packets: it.tx_packets,
-            tx_ordinary: it.tx_ordinary,
-            tap_drops: it.tap_drops,
-            disconnects: disconnects.map(|(why, n)| (why.to_owned(), n)).collect(),
-            last_disconnect: it.last_disconnect,
-        };
-        Some(MemifInterface {
-            port,
-            ranges,
-            status,
-        })
-    });
+    let all = view
+        .state
+        .merged
+        .wanted
+        .interfaces
+        .iter()
+        .filter_map(|wanted| {
+            let ranges = wanted.memif_ports.as_ref()?;
+            let interface = view
+                .agent
+                .interfaces
+                .iter()
+                .find(|it| it.name == wanted.name)?;
+            let it = view.router.lock().memif_status(InterfaceId(interface.id));
+            let it = it.unwrap_or_default();
+            let disconnects = it.disconnects.into_iter();
+            let status = Memif {
+                ports: ranges.to_string(),
+                listening: it.listening,
+                error: it.error,
+                client: it.client,
+                rx_workers: it.rx_workers,
+                tx_workers: it.tx_workers,
+                region_bytes: it.region_bytes,
+                rx_packets: it.rx_packets,
+                rx_ordinary: it.rx_ordinary,
+                tx_packets: it.tx_packets,
+                tx_ordinary: it.tx_ordinary,
+                tap_drops: it.tap_drops,
+                disconnects: disconnects.map(|(why, n)| (why.to_owned(), n)).collect(),
+                last_disconnect: it.last_disconnect,
+            };
+            Some(MemifInterface {
+                interface,
+                ranges,
+                status,
+            })
+        });
     all.collect()
 }
 
@@ -65,7 +75,7 @@ pub(crate) fn failures(view: &ReportView<'_>) -> Vec<MemifProblem> {
         let fix = "check that the agent can open the pod's network namespace, and that the \
                    application is a memif client, not a server; the agent keeps retrying";
         let refusal = Refusal::new(it.status.error?, fix);
-        Some(MemifProblem::Interface(it.port.name.clone(), refusal))
+        Some(MemifProblem::Interface(it.interface.name.clone(), refusal))
     }));
     all
 }
@@ -82,8 +92,9 @@ pub(crate) fn problems(view: &ReportView<'_>) -> (Vec<Problem>, Vec<NodeProblem>
                 of_objects.push(refusal.of_pod(&name, pod.map(|it| &**it)));
             }
             MemifProblem::Interface(name, refusal) => {
-                let port = view.agent.ports.iter().find(|it| it.name == name);
-                let object = port.and_then(|it| objects?.get_key_value(pods.by_port(it)?));
+                let interface = view.agent.interfaces.iter().find(|it| it.name == name);
+                let object =
+                    interface.and_then(|it| objects?.get_key_value(pods.by_interface(it)?));
                 if let Some((name, pod)) = object {
                     of_objects.push(refusal.of_pod(name, Some(&**pod)));
                 } else {

@@ -14,6 +14,7 @@ mod flows;
 mod gossip;
 mod history;
 mod installation;
+mod interfaces;
 pub(crate) mod memif;
 mod metrics;
 mod nodes;
@@ -22,7 +23,6 @@ mod peers;
 mod policy_check;
 mod policy_matrix;
 mod policy_why;
-mod ports;
 mod problems;
 mod rates;
 pub(crate) mod route_origins;
@@ -46,6 +46,7 @@ pub(crate) use self::events::{event_problems, not_ready};
 pub(crate) use self::flows::flows;
 pub(crate) use self::gossip::peers;
 pub(crate) use self::history::history;
+pub(crate) use self::interfaces::interfaces;
 pub(crate) use self::metrics::{MetricsInputs, metrics};
 pub(crate) use self::nodes::nodes;
 pub(crate) use self::objects::object_problems;
@@ -55,7 +56,6 @@ pub(crate) use self::policy_check::check_policies_against_history;
 pub(crate) use self::policy_matrix::matrix;
 pub use self::policy_why::explain_policy;
 pub(crate) use self::policy_why::{explain_secondary, pods_named};
-pub(crate) use self::ports::ports;
 pub use self::rates::{
     AgentSnapshot, DirectionRate, DropRate, NodeRates, PeerRates, PodRates, TrafficRates,
     WorkerRates,

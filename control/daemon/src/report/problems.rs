@@ -6,7 +6,7 @@ use viaduct_gossip::GossipStatus;
 use viaduct_ir::gateway_address;
 use viaduct_kubernetes::is_warning_effect;
 use viaduct_reconciler::sources::{RejectedEntry, Source};
-use viaduct_reconciler::{PortState, RouteState};
+use viaduct_reconciler::{InterfaceState, RouteState};
 
 use super::objects::object_problems;
 use super::tables::tables;
@@ -90,7 +90,7 @@ fn node_ip_mismatch(view: &ReportView<'_>) -> Option<NodeProblem> {
 }
 
 fn kernel_fallback(view: &ReportView<'_>) -> Vec<NodeProblem> {
-    let Some(fallback) = &view.agent.slow_path else {
+    let Some(fallback) = &view.agent.kernel_fallback else {
         return Vec::new();
     };
     let problem = |text: &String| {
@@ -205,7 +205,7 @@ fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
         return Some(NodeProblem::serious(Subject::Kubernetes, text, fix));
     }
     let prefixes = &config.networks.first()?.pod_prefixes;
-    let pods = view.state.merged.wanted.ports.iter();
+    let pods = view.state.merged.wanted.interfaces.iter();
     let mut addresses = pods
         .filter(|it| it.network == 0)
         .flat_map(|it| &it.addresses);
@@ -343,12 +343,12 @@ fn duplicate_name(gossip: &GossipStatus) -> Option<NodeProblem> {
 }
 
 fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
-    let ports = &view.agent.ports;
+    let interfaces = &view.agent.interfaces;
     let pods = PodLookup::new(view.state);
-    let down = ports.iter().filter_map(|pod| match &pod.state {
-        PortState::Up | PortState::Kernel { .. } => None,
-        PortState::Down { reason, mend: fix } => {
-            let known = pods.by_port(pod);
+    let down = interfaces.iter().filter_map(|pod| match &pod.state {
+        InterfaceState::Up | InterfaceState::Kernel { .. } => None,
+        InterfaceState::Down { reason, mend: fix } => {
+            let known = pods.by_interface(pod);
             let name = known.map_or_else(|| pod.name.clone(), ToString::to_string);
             let text = format!("{name} ({}): {reason}", pod.interface);
             Some((text, fix.clone()))
@@ -357,7 +357,7 @@ fn pods(view: &ReportView<'_>) -> Option<NodeProblem> {
     summarize(
         Subject::Pod,
         "pods are not connected to Viaduct",
-        ports.len(),
+        interfaces.len(),
         down,
     )
 }

@@ -8,15 +8,15 @@ use viaduct_api::status::{
     AfXdp, BpfVerdicts, KernelFallback, Network, PodPrefix, RecentTraffic, ServiceCounts, Status,
     Underlay, Worker, WorkerState,
 };
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_model::NotEnforced;
 use viaduct_process::version;
-use viaduct_reconciler::{AgentStatus, FallbackStatus, PortState, RouteState};
+use viaduct_reconciler::{AgentStatus, FallbackStatus, InterfaceState, RouteState};
 use viaduct_router::{BpfVerdictCounts, Router, WorkerLiveness};
 
 use super::drops::counts;
 use super::features::features;
-use super::ports::device;
+use super::interfaces::device;
 use super::problems::problems;
 use super::routes::count_native;
 use super::{ReportView, nodes};
@@ -35,8 +35,9 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
     let agent = &view.agent;
     let config = view.config();
     let enforced = view.state.cluster.as_ref().filter(|_| config.policies);
-    let pods = agent.ports.iter();
-    let isolated = pods.filter(|port| matches!(port.state, PortState::Kernel { .. }));
+    let pods = agent.interfaces.iter();
+    let isolated =
+        pods.filter(|interface| matches!(interface.state, InterfaceState::Kernel { .. }));
     let mut status = Status {
         node: config.node.name.clone(),
         configuration: config.file.display().to_string(),
@@ -49,7 +50,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
             interface: config.underlay.interface.clone(),
             problem: agent.underlay_problem.clone(),
             addresses: agent.underlay_addresses.clone(),
-            device: router.attached(PortId::UNDERLAY).map(device),
+            device: router.attached(InterfaceId::UNDERLAY).map(device),
         },
         af_xdp: af_xdp(view, &router),
         networks: networks(view),
@@ -65,7 +66,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
             drops: counts.drops,
         }),
         epoch: agent.epoch,
-        pods: agent.ports.len(),
+        pods: agent.interfaces.len(),
         isolated: isolated.count(),
         routes: agent.routes.len(),
         native_routes,
@@ -77,7 +78,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         policies_not_enforced: enforced.is_none().then(|| NotEnforced::turned_off().cause),
         pod_mtu: pod_mtu(agent),
         rejected: view.state.merged.rejected_count(),
-        kernel_fallback: agent.slow_path.as_ref().map(kernel_fallback),
+        kernel_fallback: agent.kernel_fallback.as_ref().map(kernel_fallback),
         encryption: view.encryption.as_ref().map(|it| it.summary.clone()),
         dns: None,
         bgp: None,
@@ -91,8 +92,8 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
 }
 
 fn af_xdp(view: &ReportView<'_>, router: &Router) -> Option<AfXdp> {
-    let pods = view.agent.ports.iter();
-    let pods = pods.filter_map(|it| router.attached(PortId(it.id)));
+    let pods = view.agent.interfaces.iter();
+    let pods = pods.filter_map(|it| router.attached(InterfaceId(it.id)));
     let pods: Vec<_> = pods.filter(|it| it.has_sockets()).collect();
     (view.config().af_xdp.enabled || !pods.is_empty()).then(|| AfXdp {
         pods: pods.len(),
@@ -178,7 +179,7 @@ const fn bpf_verdicts(counts: BpfVerdictCounts) -> BpfVerdicts {
         spoofed: counts.spoofed,
         unknown_vtep: counts.unknown_vtep,
         tunnel_from_pod: counts.tunnel_from_pod,
-        no_kernel_fallback: counts.no_slow_path,
+        no_kernel_fallback: counts.no_kernel_fallback,
         multicast: counts.multicast,
         vlan_tagged: counts.vlan_tagged,
         malformed: counts.malformed,
@@ -204,13 +205,13 @@ fn kernel_fallback(status: &FallbackStatus) -> KernelFallback {
 fn services(view: &ReportView<'_>) -> Option<ServiceCounts> {
     let services = view.state.services.as_ref()?;
     // Take the maximum, because some of a port's frontends use only local backends.
-    let mut ports = BTreeMap::<&str, usize>::new();
+    let mut interfaces = BTreeMap::<&str, usize>::new();
     for service in services.values() {
-        let most = ports.entry(&service.name).or_default();
+        let most = interfaces.entry(&service.name).or_default();
         *most = (*most).max(service.backends.len());
     }
     let mut lacks_endpoints = BTreeMap::<&str, bool>::new();
-    for (port, backends) in ports {
+    for (port, backends) in interfaces {
         let name = port.split(':').next().unwrap_or(port);
         *lacks_endpoints.entry(name).or_default() |= backends == 0;
     }

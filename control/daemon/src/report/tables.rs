@@ -125,7 +125,10 @@ fn flow_table(view: &ReportView<'_>) -> TableUsage {
 }
 
 fn enforces_quota(agent: &AgentStatus) -> bool {
-    agent.slow_path.iter().any(|it| !it.over_quota.is_empty())
+    agent
+        .kernel_fallback
+        .iter()
+        .any(|it| !it.over_quota.is_empty())
 }
 
 fn conntrack(view: &ReportView<'_>) -> Option<TableUsage> {
@@ -166,11 +169,11 @@ fn bpf_map(gauge: &MapGauge) -> TableUsage {
 
 /// Returns the name of the pod that has `ip`, or else the IP.
 pub(super) fn client_name(view: &ReportView<'_>, ip: IpAddr) -> String {
-    let mut ports = view.agent.ports.iter();
-    if let Some(port) = ports.find(|it| it.has_source(ip)) {
+    let mut interfaces = view.agent.interfaces.iter();
+    if let Some(interface) = interfaces.find(|it| it.has_source(ip)) {
         let pods = PodLookup::new(view.state);
-        let pod = pods.by_port(port);
-        return pod.map_or_else(|| port.name.clone(), ToString::to_string);
+        let pod = pods.by_interface(interface);
+        return pod.map_or_else(|| interface.name.clone(), ToString::to_string);
     }
     let mut pods = view.state.cluster.iter().flat_map(|it| &it.cluster.pods);
     let pod = pods.find(|(_, it)| !it.host_network && it.addresses.contains(&ip));

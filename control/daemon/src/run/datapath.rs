@@ -16,7 +16,7 @@ pub(super) fn record_pin_ownership(config: &Config) {
     if inherited > 0 {
         tracing::info!(pins = %pins.display(), hooks = inherited, "taking over the previous agent's eBPF programs");
     }
-    if !config.slow_path.enabled {
+    if !config.kernel_fallback.enabled {
         // Without the kernel fallback, nothing else records the network namespace of the pins.
         let file = config.runtime.sysctls_path(&config.node.name);
         if let Err(error) = record_netns(&file, current_netns()) {

@@ -108,7 +108,7 @@ pub fn run(config: &Config, install_cni: bool) -> anyhow::Result<()> {
         // The file records the network namespace of the attached programs, so keep it while any
         // remain.
         let pins = config.runtime.pin_directory(name);
-        if !config.slow_path.enabled && attached_program_ids(&pins).is_empty() {
+        if !config.kernel_fallback.enabled && attached_program_ids(&pins).is_empty() {
             let _ = std::fs::remove_file(config.runtime.sysctls_path(name));
         }
         result

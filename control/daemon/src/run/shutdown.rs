@@ -40,7 +40,7 @@ pub(super) async fn announce_exit(handler: &ControlHandler, has_failed: bool) {
     let config = state.desired.config();
     let announces = config.load_balancer.is_some() || config.bgp.is_some();
     let node = (state.cluster.as_ref()).and_then(|it| it.cluster.nodes.get(&config.node.name));
-    let departure = if config.slow_path.on_exit == OnExit::Remove
+    let departure = if config.kernel_fallback.on_exit == OnExit::Remove
         || node.is_some_and(|it| it.shutting_down)
         || (announces && systemd::is_host_stopping().await)
     {
@@ -120,7 +120,7 @@ pub(super) async fn apply_exit_policy(config: &Config, kernel: &Kernel, handler:
     let (router, encryption) = (&handler.router, &handler.encryption);
     encryption.hand_over();
     router.lock().revoke_native_paths();
-    match config.slow_path.on_exit {
+    match config.kernel_fallback.on_exit {
         OnExit::Remove => {
             Checkpoint::new(&config.runtime, &config.node.name).remove_mirror();
             router.lock().programs.detach_all();

@@ -9,7 +9,7 @@ use viaduct_cni::protocol::PodName;
 use viaduct_config::Config;
 use viaduct_gossip::{PodGroup, PodIdentity, PodPort};
 use viaduct_model::{Cluster, ObjectName, Objects, Pod};
-use viaduct_reconciler::PortOptions;
+use viaduct_reconciler::InterfaceOptions;
 
 use super::desired::DesiredState;
 
@@ -40,7 +40,7 @@ pub(crate) fn has_pod_object(config: &Config, cluster: &Cluster, name: &PodName)
 /// pod's entry in the desired state.
 pub(super) fn containers(desired: &DesiredState) -> HashMap<&str, &PodName> {
     let all = desired.containers();
-    all.filter_map(|(port, it)| Some((port.name.as_deref()?, it.pod.as_ref()?)))
+    all.filter_map(|(interface, it)| Some((interface.name.as_deref()?, it.pod.as_ref()?)))
         .collect()
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct RefusedAddresses(BTreeSet<IpAddr>);
 
 impl RefusedAddresses {
     /// Compares the pods of `config` with the `merged` ones, in the default network.
-    pub(crate) fn new(config: &Config, merged: &[PortOptions]) -> Self {
+    pub(crate) fn new(config: &Config, merged: &[InterfaceOptions]) -> Self {
         let moved = config.pods.iter().filter(|it| it.moved && it.network == 0);
         let mut refused: BTreeSet<_> = moved.flat_map(|it| &it.addresses).copied().collect();
         for pod in merged.iter().filter(|it| it.moved && it.network == 0) {
@@ -94,11 +94,15 @@ pub(crate) fn labelled_pods(
     let config = desired.config();
     let containers = containers(desired);
     let mut all = BTreeMap::<ObjectName, Pod>::new();
-    for port in config.pods.iter().filter(|port| port.network == 0) {
-        let container = containers.get(&*port.name);
+    for interface in config
+        .pods
+        .iter()
+        .filter(|interface| interface.network == 0)
+    {
+        let container = containers.get(&*interface.name);
         let has_object =
             (cluster.zip(container)).is_some_and(|(said, it)| has_pod_object(config, said, it));
-        let (namespace, labels) = match (&port.identity, container) {
+        let (namespace, labels) = match (&interface.identity, container) {
             (Some(identity), _) => (&identity.namespace, identity.labels.clone()),
             (None, Some(it)) if !has_object && !config.has_api_servers() => {
                 (&it.namespace, BTreeMap::new())
@@ -107,12 +111,17 @@ pub(crate) fn labelled_pods(
         };
         let mut name = ObjectName {
             namespace: namespace.as_str().into(),
-            name: container.map_or(&port.name, |it| &it.name).as_str().into(),
+            name: container
+                .map_or(&interface.name, |it| &it.name)
+                .as_str()
+                .into(),
         };
         let is_this = |pod: &Arc<Pod>| match container {
             Some(_) => has_object,
             None => {
-                pod.addresses.iter().all(|it| port.addresses.contains(it))
+                pod.addresses
+                    .iter()
+                    .all(|it| interface.addresses.contains(it))
                     && !containers.values().any(|it| object_name(it) == name)
             }
         };
@@ -120,14 +129,14 @@ pub(crate) fn labelled_pods(
         if namesake.is_some_and(|it| !is_this(it))
             || all.get(&name).is_some_and(|it| *it.labels != labels)
         {
-            name.name = format!("{}@{}", name.name, port.name).into();
+            name.name = format!("{}@{}", name.name, interface.name).into();
         }
         let pod = all.entry(name).or_insert_with(|| Pod {
             labels: Arc::new(labels),
             node: Some(config.node.name.as_str().into()),
             ..Pod::default()
         });
-        pod.addresses.extend(&port.addresses);
+        pod.addresses.extend(&interface.addresses);
     }
     all
 }
@@ -154,17 +163,22 @@ pub(crate) fn advertised_pods(
         by_address.extend(pod.addresses.iter().map(|it| (*it, (name, pod))));
     }
     let mut groups = BTreeMap::<PodIdentity, Vec<IpAddr>>::new();
-    for port in config.pods.iter().filter(|port| port.network == 0) {
-        let named = containers.get(&*port.name).filter(|name| {
-            port.identity.is_none() && cluster.is_some_and(|it| has_pod_object(config, it, name))
+    for interface in config
+        .pods
+        .iter()
+        .filter(|interface| interface.network == 0)
+    {
+        let named = containers.get(&*interface.name).filter(|name| {
+            interface.identity.is_none()
+                && cluster.is_some_and(|it| has_pod_object(config, it, name))
         });
         let named = named.and_then(|name| local.get_key_value(&object_name(name)));
         let named = named.map(|(name, pod)| (name, &**pod));
-        let mut addresses = port.addresses.iter();
+        let mut addresses = interface.addresses.iter();
         let known = named.or_else(|| addresses.find_map(|it| by_address.get(it).copied()));
         if let Some((name, pod)) = known {
             let all = groups.entry(identity(name, pod)).or_default();
-            all.extend(&port.addresses);
+            all.extend(&interface.addresses);
         }
     }
     let groups = groups.into_iter().map(|(identity, addresses)| PodGroup {

@@ -16,7 +16,7 @@ use viaduct_reconciler::sources::{
 
 use super::desired::DesiredState;
 use super::{pod_datapath, pod_memif, source_grants};
-use crate::datapath::options::{network_options, port_options, route_options};
+use crate::datapath::options::{interface_options, network_options, route_options};
 use crate::kubernetes::cluster;
 use crate::kubernetes::memif_annotation::MemifProblem;
 
@@ -88,8 +88,8 @@ impl MergeResult {
         desired: &DesiredState,
         pods: &Objects<ObjectName, Pod>,
     ) {
-        self.pod_problems = pod_datapath::apply(desired, pods, &mut self.wanted.ports);
-        self.memif_problems = pod_memif::apply(desired, pods, &mut self.wanted.ports);
+        self.pod_problems = pod_datapath::apply(desired, pods, &mut self.wanted.interfaces);
+        self.memif_problems = pod_memif::apply(desired, pods, &mut self.wanted.interfaces);
     }
 
     /// Returns a pod or route that was added by a command, and that this merge rejects although the
@@ -237,12 +237,14 @@ pub(super) fn sources(
     let mut command = entries(config, more_pods, more_routes);
     let mut bindings = desired.bindings();
     let mut host_ports = desired.host_ports();
-    for port in &mut command.ports {
-        port.binding = bindings.remove(&*port.endpoint.name).unwrap_or_default();
-        if let Some(ports) = host_ports.remove(&*port.endpoint.name) {
+    for interface in &mut command.interfaces {
+        interface.binding = bindings
+            .remove(&*interface.endpoint.name)
+            .unwrap_or_default();
+        if let Some(ports) = host_ports.remove(&*interface.endpoint.name) {
             // Only containers have an entry in `host_ports`.
-            port.container = true;
-            port.host_ports = ports;
+            interface.container = true;
+            interface.host_ports = ports;
         }
     }
     let announced = nodes.into_iter().flat_map(|nodes| nodes.values());
@@ -250,7 +252,7 @@ pub(super) fn sources(
         node: config.node.name.clone(),
         networks: network_options(config),
         own,
-        max_ports: config.workers.max_ports,
+        max_pods: config.workers.max_pods,
         file: StaticEntries {
             delegations: delegations.collect(),
             ..entries(config, file_pods, file_routes)
@@ -285,7 +287,10 @@ fn entries(config: &Config, pods: &[Endpoint], routes: &[RouteConfig]) -> Static
         route: route_options(route),
     });
     StaticEntries {
-        ports: pods.iter().map(|pod| port_options(pod, config)).collect(),
+        interfaces: pods
+            .iter()
+            .map(|pod| interface_options(pod, config))
+            .collect(),
         routes: routes.collect(),
         delegations: Vec::new(),
     }

@@ -3,7 +3,7 @@
 
 use viaduct_cni::protocol::PodName;
 use viaduct_model::{DatapathPreference, ObjectName, Objects, Pod, Problem};
-use viaduct_reconciler::PortOptions;
+use viaduct_reconciler::InterfaceOptions;
 
 use super::desired::DesiredState;
 use super::local_pods::{containers, has_uid_of};
@@ -14,7 +14,7 @@ use crate::kubernetes::datapath_annotation::{is_annotated, problem};
 pub(super) fn apply(
     desired: &DesiredState,
     pods: &Objects<ObjectName, Pod>,
-    ports: &mut [PortOptions],
+    interfaces: &mut [InterfaceOptions],
 ) -> Vec<Problem> {
     let (config, containers) = (desired.config(), containers(desired));
     let mut problems = Vec::new();
@@ -25,11 +25,16 @@ pub(super) fn apply(
             }
             continue;
         }
-        for port in &mut *ports {
-            if belongs_to(port, containers.get(&*port.name).copied(), name, pod) {
-                match problem(config, name, pod, Some(port)) {
+        for interface in &mut *interfaces {
+            if belongs_to(
+                interface,
+                containers.get(&*interface.name).copied(),
+                name,
+                pod,
+            ) {
+                match problem(config, name, pod, Some(interface)) {
                     Some(found) => problems.push(found),
-                    None => port.af_xdp = pod.datapath == Some(DatapathPreference::AfXdp),
+                    None => interface.af_xdp = pod.datapath == Some(DatapathPreference::AfXdp),
                 }
             }
         }
@@ -41,15 +46,21 @@ pub(super) fn apply(
 /// Returns whether `port` is an interface of `pod`. The name from a CNI request takes precedence
 /// over addresses, because a stale Pod object can list a reused address.
 pub(super) fn belongs_to(
-    port: &PortOptions,
+    interface: &InterfaceOptions,
     container: Option<&PodName>,
     name: &ObjectName,
     pod: &Pod,
 ) -> bool {
     let is_named = |namespace: &str, own: &str| *name.namespace == *namespace && *name.name == *own;
-    match (container, &port.identity) {
+    match (container, &interface.identity) {
         (Some(it), _) => is_named(&it.namespace, &it.name) && has_uid_of(pod, it),
-        (None, Some(it)) if pod.addresses.is_empty() => is_named(&it.namespace, &port.name),
-        _ => port.network == 0 && pod.addresses.iter().any(|it| port.addresses.contains(it)),
+        (None, Some(it)) if pod.addresses.is_empty() => is_named(&it.namespace, &interface.name),
+        _ => {
+            interface.network == 0
+                && pod
+                    .addresses
+                    .iter()
+                    .any(|it| interface.addresses.contains(it))
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use viaduct_cni::protocol::PodName;
 use viaduct_config::{Config, Endpoint, MemifPorts};
 use viaduct_model::{Cluster, ObjectName, Objects, Pod};
-use viaduct_reconciler::PortOptions;
+use viaduct_reconciler::InterfaceOptions;
 
 use super::checkpoint::ContainerRecord;
 use super::desired::DesiredState;
@@ -24,14 +24,14 @@ use crate::kubernetes::memif_annotation::{
 pub(super) fn apply(
     desired: &DesiredState,
     pods: &Objects<ObjectName, Pod>,
-    ports: &mut [PortOptions],
+    interfaces: &mut [InterfaceOptions],
 ) -> Vec<MemifProblem> {
     let config = desired.config();
     let containers: HashMap<&str, &ContainerRecord> = (desired.containers())
         .filter_map(|(entry, it)| Some((entry.name.as_deref()?, it)))
         .collect();
-    let mut ports: Vec<&mut PortOptions> = ports.iter_mut().collect();
-    ports.sort_by_key(|it| it.network);
+    let mut interfaces: Vec<&mut InterfaceOptions> = interfaces.iter_mut().collect();
+    interfaces.sort_by_key(|it| it.network);
     let (mut problems, mut served) = (Vec::new(), HashSet::new());
     let mut grant = |endpoint: &mut Endpoint, wanted: MemifPorts| -> Result<(), Refusal> {
         if let Some(container) = containers.get(endpoint.name.as_str()) {
@@ -44,8 +44,8 @@ pub(super) fn apply(
         }
         Ok(())
     };
-    for port in &mut ports {
-        let endpoint = &mut port.endpoint;
+    for interface in &mut interfaces {
+        let endpoint = &mut interface.endpoint;
         let request = match containers.get(endpoint.name.as_str()) {
             Some(container) => {
                 let namespace = container.pod.as_ref().map(|it| it.namespace.as_str());
@@ -65,12 +65,19 @@ pub(super) fn apply(
         };
         let runs_on_host = pod.host_network && !pod.addresses.is_empty();
         let mut refusal = request.clone().err().filter(|_| runs_on_host);
-        for port in &mut ports {
-            let container = containers.get(port.name.as_str());
-            if port.memif_ports.is_none()
-                && belongs_to(port, container.and_then(|it| it.pod.as_ref()), name, pod)
+        for interface in &mut interfaces {
+            let container = containers.get(interface.name.as_str());
+            if interface.memif_ports.is_none()
+                && belongs_to(
+                    interface,
+                    container.and_then(|it| it.pod.as_ref()),
+                    name,
+                    pod,
+                )
             {
-                let granted = request.clone().and_then(|it| grant(&mut port.endpoint, it));
+                let granted = request
+                    .clone()
+                    .and_then(|it| grant(&mut interface.endpoint, it));
                 refusal = refusal.or(granted.err());
             }
         }

@@ -42,8 +42,11 @@ impl PrefixOwners {
             }
         }
         // Pods that have moved here keep an address from another node's prefix.
-        let here = wanted.ports.iter().filter(|port| port.network == 0);
-        for address in here.flat_map(|port| &port.addresses) {
+        let here = wanted
+            .interfaces
+            .iter()
+            .filter(|interface| interface.network == 0);
+        for address in here.flat_map(|interface| &interface.addresses) {
             if all.owner_of(*address).is_some() {
                 all.add(IpNet::from(*address), &Arc::default());
             }

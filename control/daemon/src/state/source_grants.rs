@@ -30,14 +30,14 @@ pub(super) fn apply(
         taken.find(|it| it.contains(prefix) || prefix.contains(it))
     };
     let mut refused = Vec::new();
-    for port in wanted.ports.iter_mut().filter(|it| it.network == 0) {
-        let pod = containers.get(&*port.endpoint.name);
-        let name = pod.map_or(&port.endpoint.name, |it| &it.name);
+    for interface in wanted.interfaces.iter_mut().filter(|it| it.network == 0) {
+        let pod = containers.get(&*interface.endpoint.name);
+        let name = pod.map_or(&interface.endpoint.name, |it| &it.name);
         let grants = config.source_grants.iter();
         let grants = grants.filter(|it| it.selects(pod.map(|it| &*it.namespace), name));
         for prefix in grants.flat_map(|it| &it.prefixes) {
             match conflict(prefix) {
-                None => port.granted_sources.push(*prefix),
+                None => interface.granted_sources.push(*prefix),
                 Some(taken) => refused.push(RejectedEntry {
                     node: config.node.name.clone(),
                     what: format!("the source grant {prefix} of pod {name}"),

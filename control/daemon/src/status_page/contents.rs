@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use viaduct_api::change::ErrorReply;
+use viaduct_api::interfaces::InterfaceState;
 use viaduct_api::nodes::Nodes;
-use viaduct_api::ports::PortState;
 use viaduct_api::problem::Problem;
 use viaduct_api::request::Request;
 use viaduct_api::services::Frontend;
@@ -112,7 +112,7 @@ impl PageContents {
     async fn snapshot(&self) -> AgentSnapshot {
         AgentSnapshot::new(
             self.query(&Request::Status).await,
-            self.query(&Request::Ports).await,
+            self.query(&Request::Interfaces).await,
             self.query(&Request::Drops).await,
             self.query(&Request::Nodes).await,
         )
@@ -135,7 +135,7 @@ impl PageContents {
         let priority = |pod: &PodRates| {
             let it = pod.traffic;
             (
-                pod.state == PortState::Down,
+                pod.state == InterfaceState::Down,
                 it.drops,
                 it.from.packets + it.to.packets,
             )

@@ -110,12 +110,12 @@ struct LoadBalancer {
 struct Address {
     ip: Option<String>,
     hostname: Option<String>,
-    ports: Option<Vec<PortStatus>>,
+    ports: Option<Vec<InterfaceStatus>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct PortStatus {
+struct InterfaceStatus {
     error: Option<String>,
 }
 

@@ -66,8 +66,8 @@ impl<D: DataPlane> Agent<D> {
                     self.dirty.vteps.extend(behind);
                 }
                 self.dirty
-                    .ports
-                    .extend(self.reconciler.ports.by_ifindex(interface));
+                    .interfaces
+                    .extend(self.reconciler.interfaces.by_ifindex(interface));
             }
             KernelEvent::Resync => self.mark_all_dirty(),
         }
@@ -122,11 +122,11 @@ impl<D: DataPlane> Agent<D> {
             .vteps
             .extend(self.reconciler.route_index.vteps_via_interface(index));
         self.dirty
-            .ports
-            .extend(self.reconciler.ports.by_interface(name));
+            .interfaces
+            .extend(self.reconciler.interfaces.by_interface(name));
         self.dirty
-            .ports
-            .extend(self.reconciler.ports.by_ifindex(index));
+            .interfaces
+            .extend(self.reconciler.interfaces.by_ifindex(index));
     }
 
     pub(super) fn handle_firewall_event(&mut self, event: Option<FirewallEvent>) {
@@ -170,7 +170,9 @@ impl<D: DataPlane> Agent<D> {
             fallback.request_resync();
         }
         self.schedule_fallback_sync();
-        self.dirty.ports.extend(self.reconciler.ports.ids());
+        self.dirty
+            .interfaces
+            .extend(self.reconciler.interfaces.ids());
         if self.path_mtus.is_none() {
             self.path_mtu_ifindex = 0;
         }

@@ -135,7 +135,10 @@ impl<D: DataPlane> Agent<D> {
         };
         agent.sync_policies();
         agent.apply_limits().await;
-        agent.dirty.ports.extend(agent.reconciler.ports.ids());
+        agent
+            .dirty
+            .interfaces
+            .extend(agent.reconciler.interfaces.ids());
         let dirty = std::mem::take(&mut agent.dirty);
         agent.resync_or_retry(dirty).await;
         agent.sync_shaping().await;
@@ -203,7 +206,7 @@ impl<D: DataPlane> Agent<D> {
     }
 
     /// Runs the event loop until `shutdown` completes, and returns the datapath. On shutdown, the
-    /// pods are detached unless the `keep_ports` option is set. The FIB is left unchanged. The
+    /// pods are detached unless the `keep_interfaces` option is set. The FIB is left unchanged. The
     /// kernel fallback stays configured unless the options request its removal.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> D {
         let mut shutdown = pin!(shutdown);
@@ -341,11 +344,11 @@ impl<D: DataPlane> Agent<D> {
                 (self.reconciler.data_plane).set_quota_sees_flows(fallback.is_conntrack_crowded());
             }
         }
-        let due = self.reconciler.ports.due(now);
-        self.dirty.ports.extend(due);
+        let due = self.reconciler.interfaces.due(now);
+        self.dirty.interfaces.extend(due);
         let due = self.reconciler.route_index.due_vteps(now);
         self.dirty.vteps.extend(due);
-        let has_dirty_pods = !self.dirty.ports.is_empty();
+        let has_dirty_pods = !self.dirty.interfaces.is_empty();
         if has_dirty_pods {
             self.apply_limits().await;
         }
@@ -385,7 +388,7 @@ impl<D: DataPlane> Agent<D> {
         if let Some(policies) = fallback.policies() {
             let installed = fallback.installed_table();
             let changed = self.reconciler.update_policies(policies, state, installed);
-            self.dirty.ports.extend(changed);
+            self.dirty.interfaces.extend(changed);
         }
     }
 
@@ -396,7 +399,7 @@ impl<D: DataPlane> Agent<D> {
     fn sync_pod_state(&mut self) {
         self.reconciler.sync_interlock();
         let (macs, followed) = (
-            self.reconciler.ports.macs(),
+            self.reconciler.interfaces.macs(),
             self.reconciler.nat_tracked_interfaces(),
         );
         let fallback = self.fallback.as_mut();

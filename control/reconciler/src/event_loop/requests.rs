@@ -13,7 +13,7 @@ use super::Agent;
 use crate::data_plane::DataPlane;
 use crate::egress::EgressPlan;
 use crate::error::AgentError;
-use crate::options::{PortOptions, RouteOptions};
+use crate::options::{InterfaceOptions, RouteOptions};
 
 /// A handle for updating a running agent's desired state.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct AgentHandle(pub(super) mpsc::Sender<AgentRequest>);
 #[derive(Debug)]
 pub(super) enum AgentRequest {
     /// Replaces the pods and routes, and sends the result on the reply channel.
-    Reconfigure(Vec<PortOptions>, Vec<RouteOptions>, ReconfigureReply),
+    Reconfigure(Vec<InterfaceOptions>, Vec<RouteOptions>, ReconfigureReply),
     /// Replaces the Services.
     Services(Arc<ServiceRuleset>),
     /// Replaces the network policies.
@@ -51,11 +51,11 @@ impl AgentHandle {
     /// [`AgentError::Stopped`] if the agent has stopped.
     pub async fn reconfigure(
         &self,
-        ports: Vec<PortOptions>,
+        interfaces: Vec<InterfaceOptions>,
         routes: Vec<RouteOptions>,
     ) -> Result<(), AgentError> {
         let (reply, response) = oneshot::channel();
-        let request = AgentRequest::Reconfigure(ports, routes, reply);
+        let request = AgentRequest::Reconfigure(interfaces, routes, reply);
         let sent = self.0.send(request).await;
         sent.map_err(|_| AgentError::Stopped)?;
         response.await.unwrap_or(Err(AgentError::Stopped))
@@ -135,8 +135,8 @@ impl<D: DataPlane> Agent<D> {
     /// kernel, and then the userspace workers. The agent uses the same order at startup.
     pub(super) async fn handle_request(&mut self, request: AgentRequest) {
         let now = Instant::now();
-        let (ports, routes, reply) = match request {
-            AgentRequest::Reconfigure(ports, routes, reply) => (ports, routes, reply),
+        let (interfaces, routes, reply) = match request {
+            AgentRequest::Reconfigure(interfaces, routes, reply) => (interfaces, routes, reply),
             AgentRequest::Services(services) => {
                 let fallback = self.fallback.as_mut();
                 if fallback.is_some_and(|it| it.set_services(services)) {
@@ -189,9 +189,9 @@ impl<D: DataPlane> Agent<D> {
                 return;
             }
         };
-        let changed = self.reconciler.reconfigure(ports, routes, now);
-        let result = changed.map(|(ports, vteps)| {
-            self.dirty.ports.extend(ports);
+        let changed = self.reconciler.reconfigure(interfaces, routes, now);
+        let result = changed.map(|(interfaces, vteps)| {
+            self.dirty.interfaces.extend(interfaces);
             self.dirty.vteps.extend(vteps);
             self.fallback_sync_at = self.fallback.as_ref().map(|_| now);
         });

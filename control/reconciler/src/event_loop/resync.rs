@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use tracing::{debug, warn};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_netlink::{Kernel, KernelError, UdpFlow};
 
 use super::{Agent, RETRY_DELAY};
@@ -21,7 +21,7 @@ use crate::reconciler::InitialObservation;
 #[derive(Debug, Default)]
 pub(super) struct DirtyState {
     pub(super) underlay: bool,
-    pub(super) ports: BTreeSet<PortId>,
+    pub(super) interfaces: BTreeSet<InterfaceId>,
     pub(super) vteps: BTreeSet<IpAddr>,
     pub(super) all_vteps: bool,
     /// The destinations of kernel routes that have changed.
@@ -57,13 +57,13 @@ impl<D: DataPlane> Agent<D> {
             reconciler.observe_underlay(&seen, Instant::now());
         }
         let mut result = Ok(());
-        for id in dirty.ports {
-            let tracked_index = reconciler.ports.tracked_index(id);
-            let Some(options) = reconciler.ports.options(id) else {
+        for id in dirty.interfaces {
+            let tracked_index = reconciler.interfaces.tracked_index(id);
+            let Some(options) = reconciler.interfaces.options(id) else {
                 continue;
             };
-            match observe::port(kernel, options, tracked_index).await {
-                Ok(seen) => reconciler.observe_port(id, &seen, Instant::now()),
+            match observe::interface(kernel, options, tracked_index).await {
+                Ok(seen) => reconciler.observe_interface(id, &seen, Instant::now()),
                 Err(error) => result = Err(error),
             }
         }

@@ -42,7 +42,7 @@ impl<D: DataPlane> Agent<D> {
 
     /// Removes the qdiscs of a node without the kernel fallback, if its pods are released.
     pub(super) async fn stop_shaping(&mut self) -> Result<(), KernelError> {
-        if self.fallback.is_some() || self.reconciler.options().keep_ports {
+        if self.fallback.is_some() || self.reconciler.options().keep_interfaces {
             return Ok(());
         }
         let (links, _) = self.kernel.links().await?;

@@ -25,7 +25,7 @@ use super::quota_samples::{self, PAUSE_FACTOR, leading_address};
 use super::{Fallback, GATEWAY_V4};
 use crate::binding::InterfaceBinding;
 use crate::data_plane::TrackedFlows;
-use crate::options::PortOptions;
+use crate::options::InterfaceOptions;
 
 /// The ifindex of a pod that has ended, until its state is deleted.
 const ENDED: u32 = 0;
@@ -109,7 +109,7 @@ impl AddressOwners {
     /// deleted. Call this before the pods get their routes.
     pub(super) async fn update(
         &mut self,
-        pods: &[PortOptions],
+        pods: &[InterfaceOptions],
         links: &[LinkInfo],
         state: PodState,
     ) {
@@ -143,7 +143,7 @@ impl AddressOwners {
     }
 
     /// Adds new IPs, and marks those of ended pods. Returns whether a pod needs one of the latter.
-    fn record(&mut self, pods: &[PortOptions], links: &[LinkInfo]) -> bool {
+    fn record(&mut self, pods: &[InterfaceOptions], links: &[LinkInfo]) -> bool {
         let by_name: HashMap<_, _> = links.iter().map(|it| (&*it.name, it.index)).collect();
         let existing: BTreeSet<_> = links.iter().map(|it| it.index).collect();
         if !std::mem::replace(&mut self.has_restored_pods, true) {
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_restored_pod_without_its_interface_ends_once_without_a_record() {
-        let mut pod = testing::options().ports.remove(0);
+        let mut pod = testing::options().interfaces.remove(0);
         let (index, mac) = (2_000_000_000, None);
         pod.binding = InterfaceBinding::Interface(Some(InterfaceId { index, mac }));
         let addresses: BTreeSet<IpAddr> = pod.addresses.iter().copied().collect();

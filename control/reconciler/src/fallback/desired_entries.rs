@@ -13,7 +13,7 @@ use viaduct_netlink::{KernelEntry, KernelEntryKey};
 use super::egress_entries::EgressInputs;
 use super::inputs::{EntryInputs, VxlanIfindexes};
 use super::{plan, pod_to_node};
-use crate::options::{NetworkOptions, PortOptions, RouteOptions};
+use crate::options::{InterfaceOptions, NetworkOptions, RouteOptions};
 use crate::route_diff::{RouteDiff, diff_routes};
 use crate::status::NarrowPaths;
 
@@ -26,7 +26,7 @@ struct InputSnapshot {
     dsr_devices: VxlanIfindexes,
     v6: bool,
     device_v6: bool,
-    pods: Vec<(u32, PortOptions)>,
+    pods: Vec<(u32, InterfaceOptions)>,
     spared: BTreeSet<IpNet>,
     /// The cluster CIDRs for which a single route sends the entire CIDR to another node.
     routed: BTreeSet<IpNet>,

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use viaduct_netlink::LinkInfo;
 use viaduct_nftables::check_interface_name;
 
-use crate::options::{AgentOptions, NetworkOptions, PortOptions, RouteOptions};
+use crate::options::{AgentOptions, InterfaceOptions, NetworkOptions, RouteOptions};
 use crate::status::NarrowPaths;
 
 /// Returns `options` without the pods that must get no routes and no nftables rules. A pod is
@@ -20,16 +20,16 @@ pub(super) fn with_own_interfaces<'a>(
     links: &[LinkInfo],
 ) -> Cow<'a, AgentOptions> {
     let named: HashMap<&str, &LinkInfo> = links.iter().map(|link| (&*link.name, link)).collect();
-    let foreign = |pod: &PortOptions| {
+    let foreign = |pod: &InterfaceOptions| {
         let link = named.get(&*pod.interface);
         link.is_some_and(|link| !pod.binding.accepts(link))
             || check_interface_name(&pod.interface).is_err()
     };
-    if !options.ports.iter().any(foreign) {
+    if !options.interfaces.iter().any(foreign) {
         return Cow::Borrowed(options);
     }
     let mut options = options.clone();
-    options.ports.retain(|pod| !foreign(pod));
+    options.interfaces.retain(|pod| !foreign(pod));
     Cow::Owned(options)
 }
 
@@ -77,5 +77,5 @@ impl VxlanIfindexes {
 /// A pod whose interface exists, with the ifindex of that interface.
 pub(super) struct PodLink<'a> {
     pub(super) index: u32,
-    pub(super) pod: &'a PortOptions,
+    pub(super) pod: &'a InterfaceOptions,
 }

@@ -25,10 +25,10 @@ pub async fn preflight_problems(options: &AgentOptions) -> Vec<String> {
         &options.underlay.name,
         network,
         &devices,
-        options.ports.iter(),
+        options.interfaces.iter(),
     );
     let mut found = plan_sysctls(&of, |name| settings.original(name)).host_problems;
-    let pods = options.ports.iter().map(|pod| &*pod.interface);
+    let pods = options.interfaces.iter().map(|pod| &*pod.interface);
     let names = pods.chain(devices).chain([&*options.underlay.name]);
     let unsupported = names.filter_map(|name| check_interface_name(name).err());
     found.extend(unsupported.map(|error| format!("{error}; give the interface another name")));

@@ -21,7 +21,7 @@ use viaduct_nftables::{NftError, query};
 use super::inputs::with_own_interfaces;
 use crate::data_plane::{DataPlane, DataPlaneError};
 use crate::interval::periodic;
-use crate::options::{AgentOptions, PortOptions};
+use crate::options::{AgentOptions, InterfaceOptions};
 use crate::ruleset::unshaped;
 use crate::status::{ShapingDrops, ShapingStatus};
 
@@ -62,7 +62,7 @@ enum Forwarder {
 }
 
 impl Forwarder {
-    fn of(pod: &PortOptions, options: &AgentOptions) -> Self {
+    fn of(pod: &InterfaceOptions, options: &AgentOptions) -> Self {
         if pod.has_fallback(options.fallback.is_some()) {
             Self::Kernel
         } else if pod.network == 0 {
@@ -118,7 +118,7 @@ impl Shaping {
         kernel: &Kernel,
         options: &AgentOptions,
     ) -> Result<(), KernelError> {
-        let mut limited = options.ports.iter().filter(|it| it.has_limit());
+        let mut limited = options.interfaces.iter().filter(|it| it.has_limit());
         let is_clean = self.applied.is_empty() && self.checked.is_some();
         if limited.all(|it| Forwarder::of(it, options) == Forwarder::Kernel)
             && (options.fallback.is_some() || is_clean)
@@ -139,7 +139,7 @@ impl Shaping {
         links: &[LinkInfo],
     ) {
         let devices = devices(links);
-        let limited = options.ports.iter().filter(|it| it.has_limit());
+        let limited = options.interfaces.iter().filter(|it| it.has_limit());
         let wanted = limited.filter_map(|pod| {
             let link = links.iter().find(|it| it.name == pod.interface)?;
             let limits = PodLimits {

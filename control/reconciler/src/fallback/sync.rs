@@ -79,7 +79,8 @@ impl Fallback {
         self.nodes.update(&options.routes);
         self.shaping.sync(kernel, options, &links).await;
         let pod_state = PodState::of(self);
-        self.owners.update(&options.ports, &links, pod_state).await;
+        let pods = &options.interfaces;
+        self.owners.update(pods, &links, pod_state).await;
         let table = self.desired_table(options, fallback, network, &links, &planned);
         let probes = self.probes(options, network, &names);
         if !self.state.has_synced() {
@@ -276,14 +277,15 @@ impl Fallback {
     ) -> FirewallProbes {
         // Check whether eBPF programs track the kernel-NATed connections to other nodes. At startup
         // they are not attached yet.
-        let lacks_hooks = !self.state.is_starting() && !self.devices.is_empty();
+        let lacks_programs = !self.state.is_starting() && !self.devices.is_empty();
         let mut probes = FirewallProbes::new(options, network, names);
         if let Some(plan) = (self.policies.as_ref()).and_then(|it| it.policies.dns_proxy.as_ref()) {
             probes.add_dns_proxy(options, plan);
         }
         probes.appends_rule &= self.firewall.forward_rule.error().is_none();
-        probes.hides_clients =
-            self.policies.is_some() && lacks_hooks && self.devices.is_disjoint(&self.nat_tracked);
+        probes.hides_clients = self.policies.is_some()
+            && lacks_programs
+            && self.devices.is_disjoint(&self.nat_tracked);
         probes
     }
 
@@ -308,7 +310,7 @@ impl Fallback {
         let by_name: HashMap<&str, &LinkInfo> =
             links.iter().map(|link| (&*link.name, link)).collect();
         let mut pods = Vec::new();
-        for pod in &options.ports {
+        for pod in &options.interfaces {
             let Some(&link) = by_name.get(&*pod.interface) else {
                 continue;
             };
@@ -348,7 +350,7 @@ impl Fallback {
         let mut interfaces = SysctlInputs::new(&options.underlay.name, network, devices, pods);
         interfaces.services = self.services.is_some();
         interfaces.policies = self.policies.is_some();
-        let own: BTreeSet<&str> = options.ports.iter().map(|it| &*it.interface).collect();
+        let own: BTreeSet<&str> = options.interfaces.iter().map(|it| &*it.interface).collect();
         interfaces.host_interfaces = (links.iter().map(|link| &*link.name))
             .filter(|name| !own.contains(name) && !devices.contains(name))
             .filter(|name| !name.starts_with(ruleset::OWN_INTERFACE_PREFIX))

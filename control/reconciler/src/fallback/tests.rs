@@ -43,7 +43,7 @@ fn planned() -> Vec<KernelEntry> {
 }
 
 fn planned_for(options: &AgentOptions) -> Vec<KernelEntry> {
-    let pods = options.ports.iter().zip(5..);
+    let pods = options.interfaces.iter().zip(5..);
     let pods: Vec<_> = pods.map(|(pod, index)| PodLink { index, pod }).collect();
     let (entries, conflicts) = desired_entries(options, &pods, true);
     assert_eq!(conflicts, Vec::<String>::new());
@@ -100,7 +100,7 @@ fn host_without_ipv6_gets_no_ipv6_entries() {
     let options = testing::options();
     let pod = PodLink {
         index: 5,
-        pod: &options.ports[0],
+        pod: &options.interfaces[0],
     };
     let (entries, _) = desired_entries(&options, &[pod], false);
     assert!(entries.iter().all(KernelEntry::is_v4));
@@ -114,7 +114,7 @@ fn device_without_ipv6_gets_no_ipv6_entries() {
     let options = testing::options();
     let pod = PodLink {
         index: 5,
-        pod: &options.ports[0],
+        pod: &options.interfaces[0],
     };
     let mut wanted = DesiredEntries::default();
     let mut update = |device_v6| {
@@ -216,6 +216,6 @@ fn pods_have_gateways_and_are_proxied_for() {
     assert!(entries.contains(&of(6)), "the other pod's interface");
     assert!(!entries.contains(&of(5)), "not its own");
     let mut options = testing::options();
-    options.ports[1].container = true;
+    options.interfaces[1].container = true;
     assert!(!planned_for(&options).contains(&of(6)), "it asks for none");
 }

@@ -323,7 +323,7 @@ impl FirewallProbes {
             let Some(&client) = clients.find(|it| it.is_ipv4() == own.is_ipv4()) else {
                 continue;
             };
-            let links = options.ports.iter().take(MAX_SAMPLES);
+            let links = options.interfaces.iter().take(MAX_SAMPLES);
             let queries = PacketClass {
                 description: "the DNS queries of pods with domain rules".into(),
                 fix: format!("accept UDP and TCP port {port} from pods in that chain"),
@@ -348,7 +348,7 @@ impl FirewallProbes {
         network: &NetworkOptions,
         devices: &[&str],
     ) {
-        let carried = options.ports.iter().filter(|pod| pod.network == 0);
+        let carried = options.interfaces.iter().filter(|pod| pod.network == 0);
         let links = carried.take(MAX_SAMPLES).map(|pod| pod.interface.clone());
         let links: Vec<String> = links.collect();
         if links.is_empty() {

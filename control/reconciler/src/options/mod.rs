@@ -32,8 +32,8 @@ pub struct AgentOptions {
     pub underlay: UnderlayOptions,
     /// The overlay networks that this node belongs to, indexed by `NetworkId`.
     pub networks: Vec<NetworkOptions>,
-    /// This node's pods. At startup they get `PortId`s in this order, from 1.
-    pub ports: Vec<PortOptions>,
+    /// This node's pods. At startup they get `InterfaceId`s in this order, from 1.
+    pub interfaces: Vec<InterfaceOptions>,
     /// The routes to other nodes.
     pub routes: Arc<Vec<RouteOptions>>,
     /// The addresses of gossip peers, in addition to the VTEPs in `routes`.
@@ -43,7 +43,7 @@ pub struct AgentOptions {
     /// Whether the datapath stays attached to the pods when the agent shuts down. This option is
     /// meant for a datapath whose eBPF programs outlive the agent. If `false`, the datapath is
     /// detached from the pods, and the kernel forwards their packets.
-    pub keep_ports: bool,
+    pub keep_interfaces: bool,
     /// The kernel fallback's options, or `None` to disable it.
     pub fallback: Option<FallbackOptions>,
 }
@@ -168,7 +168,7 @@ pub struct NetworkOptions {
 /// A pod's [`Endpoint`], with the options for attaching it on this node. This type dereferences to
 /// the endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortOptions {
+pub struct InterfaceOptions {
     /// The pod's interface. Its `network` is an index into [`AgentOptions::networks`].
     pub endpoint: Endpoint,
     /// Whether the pod should get `AF_XDP` sockets. It has no effect with a bandwidth limit.
@@ -198,7 +198,7 @@ pub struct HostPort {
     pub to: u16,
 }
 
-impl Deref for PortOptions {
+impl Deref for InterfaceOptions {
     type Target = Endpoint;
 
     fn deref(&self) -> &Endpoint {
@@ -206,7 +206,7 @@ impl Deref for PortOptions {
     }
 }
 
-impl PortOptions {
+impl InterfaceOptions {
     /// Returns the pod's configured MAC, or `None` if it must be read from the kernel.
     pub(crate) fn configured_mac(&self) -> Option<MacAddr> {
         self.endpoint.mac.map(|mac| MacAddr(mac.0))

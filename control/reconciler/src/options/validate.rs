@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_encap::MacAddr;
-use viaduct_fib::{MAX_NETWORKS, MAX_PORTS, MAX_TUNNELS};
+use viaduct_fib::{MAX_INTERFACES, MAX_NETWORKS, MAX_TUNNELS};
 
-use super::{AgentOptions, NetworkOptions, PortOptions, RouteOptions};
+use super::{AgentOptions, InterfaceOptions, NetworkOptions, RouteOptions};
 
 /// The maximum number of routes to other nodes. The limit is half the number of tunnels that the
 /// FIB can hold, because old and new tunnels coexist during an update.
@@ -20,8 +20,10 @@ pub enum OptionsError {
     #[error("cannot use {0} networks: at most {MAX_NETWORKS} are supported; remove some")]
     TooManyNetworks(usize),
     /// There are more pods than the FIB supports.
-    #[error("cannot use {0} pods: fewer than {MAX_PORTS} are supported on a node; remove some")]
-    TooManyPorts(usize),
+    #[error(
+        "cannot use {0} pods: fewer than {MAX_INTERFACES} are supported on a node; remove some"
+    )]
+    TooManyPods(usize),
     /// A pod or route refers to a network that does not exist.
     #[error("cannot use {referrer}: there is no network number {network}; add it or correct this")]
     NoSuchNetwork {
@@ -121,9 +123,9 @@ impl AgentOptions {
             return Err(OptionsError::TooManyRoutes(self.routes.len()));
         }
         let mut taken = RouteConflictIndex::default();
-        for port in &self.ports {
-            let addresses = port.addresses.iter().copied().map(IpNet::from);
-            taken.pods.extend(addresses.map(|a| (port.network, a)));
+        for interface in &self.interfaces {
+            let addresses = interface.addresses.iter().copied().map(IpNet::from);
+            taken.pods.extend(addresses.map(|a| (interface.network, a)));
         }
         for route in &*self.routes {
             self.check_node(route, &mut taken)?;
@@ -140,7 +142,7 @@ impl AgentOptions {
         if self.networks.len() > usize::from(MAX_NETWORKS) {
             return Err(OptionsError::TooManyNetworks(self.networks.len()));
         }
-        self.check_ports(&self.ports)?;
+        self.check_interfaces(&self.interfaces)?;
         let mut prefixes = BTreeSet::new();
         for route in &*self.routes {
             self.check_route(route)?;
@@ -214,17 +216,20 @@ impl AgentOptions {
 
     /// Checks that the number of pods is within the limit, and that each pod has a valid network
     /// and an interface that no other pod uses.
-    pub(crate) fn check_ports(&self, ports: &[PortOptions]) -> Result<(), OptionsError> {
-        if ports.len() >= usize::from(MAX_PORTS) {
-            return Err(OptionsError::TooManyPorts(ports.len()));
+    pub(crate) fn check_interfaces(
+        &self,
+        endpoints: &[InterfaceOptions],
+    ) -> Result<(), OptionsError> {
+        if endpoints.len() >= usize::from(MAX_INTERFACES) {
+            return Err(OptionsError::TooManyPods(endpoints.len()));
         }
         let mut interfaces = BTreeSet::new();
-        for port in ports {
-            self.network(port.network, || format!("pod {}", port.name))?;
-            if !interfaces.insert(&port.interface) {
+        for endpoint in endpoints {
+            self.network(endpoint.network, || format!("pod {}", endpoint.name))?;
+            if !interfaces.insert(&endpoint.interface) {
                 return Err(OptionsError::DuplicateInterface {
-                    pod: port.name.clone(),
-                    interface: port.interface.clone(),
+                    pod: endpoint.name.clone(),
+                    interface: endpoint.interface.clone(),
                 });
             }
         }
@@ -277,12 +282,12 @@ mod tests {
     #[test]
     fn inconsistent_options_are_rejected() {
         let mut options = testing::options();
-        options.ports[1].endpoint.network = 7;
+        options.interfaces[1].endpoint.network = 7;
         let error = options.check().unwrap_err().to_string();
         assert!(error.contains("pod b") && error.contains('7'), "{error}");
 
         let mut options = testing::options();
-        options.ports[1].endpoint.interface = options.ports[0].interface.clone();
+        options.interfaces[1].endpoint.interface = options.interfaces[0].interface.clone();
         let error = options.check().unwrap_err();
         assert!(matches!(error, OptionsError::DuplicateInterface { .. }));
 
@@ -298,7 +303,7 @@ mod tests {
         assert!(matches!(error, OptionsError::DuplicatePrefix { .. }));
 
         let mut options = testing::options();
-        options.ports = vec![options.ports[0].clone(); 4096];
-        assert_eq!(options.check(), Err(OptionsError::TooManyPorts(4096)));
+        options.interfaces = vec![options.interfaces[0].clone(); 4096];
+        assert_eq!(options.check(), Err(OptionsError::TooManyPods(4096)));
     }
 }

@@ -12,14 +12,14 @@ use super::network_id;
 use super::tracked_link::TrackedLink;
 use crate::binding::InterfaceBinding;
 use crate::data_plane::{DataPlaneError, VethEnds};
-use crate::observe::ObservedPort;
-use crate::options::PortOptions;
+use crate::observe::ObservedInterface;
+use crate::options::InterfaceOptions;
 
 /// A local pod's options and datapath state.
-pub(super) struct Port {
+pub(super) struct Endpoint {
     /// The pod's options. Their `binding` field is updated with the current ifindex and MAC of the
     /// pod's interface.
-    pub(super) options: PortOptions,
+    pub(super) options: InterfaceOptions,
     /// The originally requested rule for deciding which interface belongs to the pod.
     desired_binding: InterfaceBinding,
     pub(super) network: NetworkId,
@@ -42,7 +42,7 @@ pub(super) enum EndpointState {
         /// The ifindex of the attached interface.
         index: u32,
         /// The pod's FIB entry.
-        port: viaduct_fib::Port,
+        interface: viaduct_fib::PodInterface,
     },
     /// The datapath is detached from the pod. The kernel forwards all of the pod's packets and
     /// enforces the pod's network policies.
@@ -129,10 +129,10 @@ impl DownReason {
     }
 }
 
-impl Port {
+impl Endpoint {
     /// Creates the state of a pod from validated options. The pod starts as down. Returns `None` if
     /// the index of the pod's network is out of range.
-    pub(super) fn new(options: PortOptions) -> Option<Self> {
+    pub(super) fn new(options: InterfaceOptions) -> Option<Self> {
         Some(Self {
             network: network_id(options.network)?,
             link: TrackedLink::new(options.binding.index(), &options.interface),
@@ -152,7 +152,7 @@ impl Port {
     }
 
     /// Records the ends of the pod's veth pair. Keeps the pod's MAC if it cannot be observed.
-    pub(super) fn observe_veth(&mut self, observed: &ObservedPort) {
+    pub(super) fn observe_veth(&mut self, observed: &ObservedInterface) {
         let link = observed.link.as_ref();
         let link = link.filter(|it| self.options.binding.accepts(it));
         self.veth = link.and_then(|link| {
@@ -184,7 +184,7 @@ impl Port {
     /// Returns the pod's MAC, if it is known.
     pub(super) fn mac(&self) -> Option<MacAddr> {
         match self.state {
-            EndpointState::Up { port, .. } => Some(port.mac),
+            EndpointState::Up { interface, .. } => Some(interface.mac),
             EndpointState::Isolated { mac } => mac,
             EndpointState::Down(_) => self.options.configured_mac(),
         }
@@ -192,14 +192,14 @@ impl Port {
 
     /// Returns whether the pod is up and selected by a network policy.
     pub(super) fn is_policy_enforced(&self) -> bool {
-        matches!(&self.state, EndpointState::Up { port, .. } if port.policy_enforced)
+        matches!(&self.state, EndpointState::Up { interface, .. } if interface.policy_enforced)
     }
 
     /// Returns the pod's ifindex if the kernel evaluates network policies for its connections.
     pub(super) fn policy_enforced_ifindex(&self) -> Option<u32> {
         match self.state {
             EndpointState::Isolated { .. } => Some(self.link.index()).filter(|index| *index != 0),
-            EndpointState::Up { index, port } if port.policy_enforced => Some(index),
+            EndpointState::Up { index, interface } if interface.policy_enforced => Some(index),
             EndpointState::Up { .. } | EndpointState::Down(_) => None,
         }
     }
@@ -214,7 +214,7 @@ impl Port {
 }
 
 /// Checks that `link` matches the pod's interface binding.
-pub(super) fn check_binding(options: &PortOptions, link: &LinkInfo) -> Result<(), DownReason> {
+pub(super) fn check_binding(options: &InterfaceOptions, link: &LinkInfo) -> Result<(), DownReason> {
     if options.binding.accepts(link) {
         return Ok(());
     }
@@ -235,7 +235,7 @@ pub(super) fn check_link(link: &LinkInfo) -> Result<(), DownReason> {
 /// Checks that the datapath can attach to an observed pod. Returns the pod's interface on the host,
 /// the MAC of that interface, and the pod's own MAC.
 pub(crate) fn check_attachable(
-    observed: &ObservedPort,
+    observed: &ObservedInterface,
 ) -> Result<(&LinkInfo, MacAddr, MacAddr), DownReason> {
     let link = observed.link.as_ref().ok_or(DownReason::NoInterface)?;
     check_link(link)?;

@@ -8,19 +8,19 @@ use std::time::Instant;
 
 use tracing::{error, info, warn};
 use viaduct_encap::MacAddr;
-use viaduct_fib::{BandwidthLimits, FibUpdate, NetworkId, PortId};
+use viaduct_fib::{BandwidthLimits, FibUpdate, InterfaceId, NetworkId};
 use viaduct_netlink::LinkInfo;
 use viaduct_nftables::check_interface_name;
 
 use super::Reconciler;
 use super::backoff::InterfaceBackoff;
 use super::endpoint::{
-    DownReason, EndpointState, Port, check_attachable, check_binding, check_link,
+    DownReason, Endpoint, EndpointState, check_attachable, check_binding, check_link,
 };
 use super::tracked_link::TrackedLink;
 use crate::data_plane::{DataPlane, PodAttachParams};
-use crate::observe::ObservedPort;
-use crate::options::{NetworkOptions, PortOptions};
+use crate::observe::ObservedInterface;
+use crate::options::{InterfaceOptions, NetworkOptions};
 
 /// Records which steps of attaching a pod have completed, so that they can be undone if a later
 /// step fails.
@@ -34,19 +34,24 @@ struct AttachProgress {
 
 impl<D: DataPlane> Reconciler<D> {
     /// Reconciles a pod with the observed state of its interface.
-    pub(crate) fn observe_port(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
-        let Some(port) = self.ports.get_mut(id) else {
+    pub(crate) fn observe_interface(
+        &mut self,
+        id: InterfaceId,
+        observed: &ObservedInterface,
+        now: Instant,
+    ) {
+        let Some(interface) = self.interfaces.get_mut(id) else {
             return;
         };
-        port.observe_veth(observed);
+        interface.observe_veth(observed);
         if let Some(link) = &observed.link {
-            if let Err(reason) = check_binding(&port.options, link) {
-                port.link = TrackedLink::default();
+            if let Err(reason) = check_binding(&interface.options, link) {
+                interface.link = TrackedLink::default();
                 self.keep_down(id, reason, now);
                 return;
             }
-            port.options.binding.update_from_link(link);
-            self.status_stale |= port.link.track(link, &port.options.interface);
+            interface.options.binding.update_from_link(link);
+            self.status_stale |= interface.link.track(link, &interface.options.interface);
             // Without its nftables rules a pod could spoof addresses and evade policies.
             if self.options.fallback.is_some()
                 && let Err(error) = check_interface_name(&link.name)
@@ -59,7 +64,7 @@ impl<D: DataPlane> Reconciler<D> {
             return;
         }
         let seen = observed.link.as_ref().map(|link| link.index);
-        let attached = self.ports.get(id).and_then(Port::attached);
+        let attached = self.interfaces.get(id).and_then(Endpoint::attached);
         if attached.is_some() && attached == seen {
             if let Some(Err(reason)) = observed.link.as_ref().map(check_link) {
                 self.bring_down(id, reason, now);
@@ -79,13 +84,13 @@ impl<D: DataPlane> Reconciler<D> {
     /// created afterwards.
     pub(crate) fn link_removed(&mut self, index: u32, now: Instant) {
         self.underlay_removed(index, now);
-        let Some(id) = self.ports.by_ifindex(index) else {
+        let Some(id) = self.interfaces.by_ifindex(index) else {
             return;
         };
-        if let Some(port) = self.ports.get_mut(id) {
-            port.link.link_removed(index);
-            port.options.binding.link_removed(index);
-            if port.attached() == Some(index) {
+        if let Some(interface) = self.interfaces.get_mut(id) {
+            interface.link.link_removed(index);
+            interface.options.binding.link_removed(index);
+            if interface.attached() == Some(index) {
                 self.bring_down(id, DownReason::NoInterface, now);
             }
         }
@@ -96,9 +101,9 @@ impl<D: DataPlane> Reconciler<D> {
     /// the kernel evaluates the pod's traffic against network policies.
     pub(crate) fn nat_tracked_interfaces(&self) -> BTreeSet<u32> {
         let isolated = self
-            .ports
+            .interfaces
             .values()
-            .filter_map(Port::policy_enforced_ifindex);
+            .filter_map(Endpoint::policy_enforced_ifindex);
         let mut followed = self.data_plane.nat_tracked_interfaces();
         followed.extend(isolated);
         followed
@@ -107,56 +112,70 @@ impl<D: DataPlane> Reconciler<D> {
     /// Replaces the list of desired pods. A pod whose options have changed is removed and added
     /// again. Returns the IDs of the new pods. Each new pod stays down until the state of its
     /// interface has been read from the kernel.
-    pub(super) fn set_ports(&mut self, desired: &[PortOptions], now: Instant) -> Vec<PortId> {
-        let matches = self
-            .ports
-            .iter()
-            .map(|(&id, port)| (id, desired.iter().find(|it| it.is_same_pod(&port.options))));
+    pub(super) fn set_interfaces(
+        &mut self,
+        desired: &[InterfaceOptions],
+        now: Instant,
+    ) -> Vec<InterfaceId> {
+        let matches = self.interfaces.iter().map(|(&id, interface)| {
+            (
+                id,
+                desired.iter().find(|it| it.is_same_pod(&interface.options)),
+            )
+        });
         let mut ids = Vec::new();
         for (id, wanted) in matches.collect::<Vec<_>>() {
             if let Some(wanted) = wanted {
                 self.set_af_xdp(id, wanted.af_xdp, now);
                 continue;
             }
-            if self.ports.get(id).and_then(Port::attached).is_some() {
+            if self
+                .interfaces
+                .get(id)
+                .and_then(Endpoint::attached)
+                .is_some()
+            {
                 self.bring_down(id, DownReason::Removed, now);
             } else {
-                info!(pod = self.ports.pod_name(id), "the pod was removed");
+                info!(pod = self.interfaces.pod_name(id), "the pod was removed");
             }
-            ids.extend(self.ports.remove_or_renew(id, desired));
-            self.data_plane.forget_port(id);
+            ids.extend(self.interfaces.remove_or_renew(id, desired));
+            self.data_plane.forget_interface(id);
         }
-        ids.extend(self.ports.upsert(desired));
+        ids.extend(self.interfaces.upsert(desired));
         // A removed pod's client must be gone before another pod comes up with its ID.
-        self.data_plane.set_memif_pods(&self.ports.memif_pods());
+        self.data_plane
+            .set_memif_pods(&self.interfaces.memif_pods());
         ids
     }
 
-    fn set_af_xdp(&mut self, id: PortId, af_xdp: bool, now: Instant) {
-        let Some(port) = self
-            .ports
+    fn set_af_xdp(&mut self, id: InterfaceId, af_xdp: bool, now: Instant) {
+        let Some(interface) = self
+            .interfaces
             .get_mut(id)
             .filter(|it| it.options.af_xdp != af_xdp)
         else {
             return;
         };
-        port.options.af_xdp = af_xdp;
+        interface.options.af_xdp = af_xdp;
         self.status_stale = true;
-        if let Some(index) = port.attached().filter(|_| !port.options.has_limit())
+        if let Some(index) = interface
+            .attached()
+            .filter(|_| !interface.options.has_limit())
             && let Err(error) = self.data_plane.set_af_xdp(id, af_xdp)
         {
             self.bring_down(id, error.into(), now);
-            if let Some(port) = self.ports.get_mut(id) {
-                port.backoff.schedule_retry(index, now);
+            if let Some(interface) = self.interfaces.get_mut(id) {
+                interface.backoff.schedule_retry(index, now);
             }
         }
     }
 
     /// Detaches all pods, so that the kernel forwards their packets.
-    pub(super) fn release_ports(&mut self) {
-        let attached = self.ports.iter().rev();
-        let attached = attached.filter(|(_, port)| port.attached().is_some());
-        let up: Vec<PortId> = attached.map(|(&id, _)| id).collect();
+    pub(super) fn release_interfaces(&mut self) {
+        let attached = self.interfaces.iter().rev();
+        let attached = attached.filter(|(_, interface)| interface.attached().is_some());
+        let up: Vec<InterfaceId> = attached.map(|(&id, _)| id).collect();
         for &id in &up {
             self.remove_steering_filters(id, usize::MAX);
         }
@@ -167,41 +186,41 @@ impl<D: DataPlane> Reconciler<D> {
         }
     }
 
-    fn try_bring_up(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
+    fn try_bring_up(&mut self, id: InterfaceId, observed: &ObservedInterface, now: Instant) {
         let index = observed.link.as_ref().map_or(0, |link| link.index);
-        let Some(port) = self.ports.get(id) else {
+        let Some(interface) = self.interfaces.get(id) else {
             return;
         };
         let cleared_by_event =
             check_attachable(observed).is_err_and(|reason| reason.is_cleared_by_event());
-        if observed.link.is_some() && !cleared_by_event && !port.backoff.permits(index, now) {
+        if observed.link.is_some() && !cleared_by_event && !interface.backoff.permits(index, now) {
             return;
         }
         let Err(reason) = self.bring_up(id, observed, now) else {
             return;
         };
-        self.ports.log_down(id, &reason);
+        self.interfaces.log_down(id, &reason);
         self.set_state(id, EndpointState::Down(reason));
-        if let Some(port) = self.ports.get_mut(id) {
+        if let Some(interface) = self.interfaces.get_mut(id) {
             if cleared_by_event {
-                port.backoff = InterfaceBackoff::default();
+                interface.backoff = InterfaceBackoff::default();
             } else {
-                port.backoff.schedule_retry(index, now);
+                interface.backoff.schedule_retry(index, now);
             }
         }
     }
 
     /// Marks a pod as down and cancels its retry timer, so that the pod stays down until its
     /// interface changes.
-    fn keep_down(&mut self, id: PortId, reason: DownReason, now: Instant) {
-        let Some(port) = self.ports.get_mut(id) else {
+    fn keep_down(&mut self, id: InterfaceId, reason: DownReason, now: Instant) {
+        let Some(interface) = self.interfaces.get_mut(id) else {
             return;
         };
-        port.backoff = InterfaceBackoff::default();
-        if port.attached().is_some() {
+        interface.backoff = InterfaceBackoff::default();
+        if interface.attached().is_some() {
             self.bring_down(id, reason, now);
         } else {
-            self.ports.log_down(id, &reason);
+            self.interfaces.log_down(id, &reason);
             self.set_state(id, EndpointState::Down(reason));
         }
     }
@@ -209,15 +228,15 @@ impl<D: DataPlane> Reconciler<D> {
     /// Brings a pod up, first in the FIB and then in the datapath.
     fn bring_up(
         &mut self,
-        id: PortId,
-        observed: &ObservedPort,
+        id: InterfaceId,
+        observed: &ObservedInterface,
         now: Instant,
     ) -> Result<(), DownReason> {
-        let wanted = self.ports.get(id).ok_or(DownReason::New)?;
+        let wanted = self.interfaces.get(id).ok_or(DownReason::New)?;
         let (link, gateway_mac, mac) = check_attachable(observed)?;
-        let port = viaduct_fib::Port {
+        let endpoint = viaduct_fib::PodInterface {
             policy_enforced: self.policies.selects(&wanted.options),
-            ..fib_port(
+            ..fib_interface(
                 wanted.network,
                 wanted.options.limits(),
                 mac,
@@ -226,18 +245,24 @@ impl<D: DataPlane> Reconciler<D> {
             )
         };
         let mut progress = AttachProgress::default();
-        if let Err(reason) = self.attach_endpoint(id, link, port, &mut progress) {
+        if let Err(reason) = self.attach_endpoint(id, link, endpoint, &mut progress) {
             self.undo_attach(id, &progress, now);
             return Err(reason);
         }
-        info!(pod = self.ports.pod_name(id), interface = %link.name, %mac, "the pod is up");
+        info!(pod = self.interfaces.pod_name(id), interface = %link.name, %mac, "the pod is up");
         let index = link.index;
-        self.set_state(id, EndpointState::Up { index, port });
-        if let Some(port) = self.ports.get_mut(id) {
+        self.set_state(
+            id,
+            EndpointState::Up {
+                index,
+                interface: endpoint,
+            },
+        );
+        if let Some(endpoint) = self.interfaces.get_mut(id) {
             // The pod's setup may be unfinished: its end can change its MAC without an event.
-            port.backoff = InterfaceBackoff::default();
-            port.backoff.schedule_retry(index, now);
-            port.own_xdp = false;
+            endpoint.backoff = InterfaceBackoff::default();
+            endpoint.backoff.schedule_retry(index, now);
+            endpoint.own_xdp = false;
         }
         self.sync_own_xdp(id, observed.own_xdp);
         Ok(())
@@ -245,36 +270,40 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Tells the datapath when a pod starts or stops running its own XDP program. `has` is `true`
     /// if the pod currently runs one.
-    fn sync_own_xdp(&mut self, id: PortId, has: bool) {
-        let Some(port) = self.ports.get_mut(id).filter(|port| port.own_xdp != has) else {
+    fn sync_own_xdp(&mut self, id: InterfaceId, has: bool) {
+        let Some(interface) = self
+            .interfaces
+            .get_mut(id)
+            .filter(|interface| interface.own_xdp != has)
+        else {
             return;
         };
-        port.own_xdp = has;
-        let pod = &port.options.name;
+        interface.own_xdp = has;
+        let pod = &interface.options.name;
         info!(pod, has, "the pod attached or detached its own XDP program");
         if let Err(error) = self.data_plane.set_own_xdp(id, has) {
             warn!(%error, "the pod's own XDP program may not see its packets");
         }
     }
 
-    pub(super) fn bring_down(&mut self, id: PortId, reason: DownReason, now: Instant) {
-        info!(pod = self.ports.pod_name(id), %reason, "taking the pod down");
+    pub(super) fn bring_down(&mut self, id: InterfaceId, reason: DownReason, now: Instant) {
+        info!(pod = self.interfaces.pod_name(id), %reason, "taking the pod down");
         let all = AttachProgress {
             attached: true,
             filters_added: usize::MAX,
         };
         self.undo_attach(id, &all, now);
         self.set_state(id, EndpointState::Down(reason));
-        if let Some(port) = self.ports.get_mut(id) {
-            port.backoff = InterfaceBackoff::default();
+        if let Some(interface) = self.interfaces.get_mut(id) {
+            interface.backoff = InterfaceBackoff::default();
         }
     }
 
     fn attach_endpoint(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         link: &LinkInfo,
-        port: viaduct_fib::Port,
+        interface: viaduct_fib::PodInterface,
         progress: &mut AttachProgress,
     ) -> Result<(), DownReason> {
         let Some((network, options)) = self.pod(id) else {
@@ -287,19 +316,19 @@ impl<D: DataPlane> Reconciler<D> {
         let container = options.container;
         let af_xdp = options.af_xdp && !options.has_limit();
         let bypasses_workers =
-            port.policy_enforced || options.needs_kernel(self.options.fallback.is_some());
-        self.fib.stage(FibUpdate::PutPort { id, port })?;
+            interface.policy_enforced || options.needs_kernel(self.options.fallback.is_some());
+        self.fib.stage(FibUpdate::PutInterface { id, interface })?;
         for &address in &addresses {
             self.fib.stage(FibUpdate::PutLocal {
-                network: port.network,
+                network: interface.network,
                 address,
-                port: id,
+                interface: id,
             })?;
         }
         self.fib.publish(&mut self.data_plane)?;
         let pod = PodAttachParams {
             vni,
-            mac: port.mac,
+            mac: interface.mac,
             addresses: &addresses,
             granted_sources: &granted_sources,
             has_fallback: carried,
@@ -307,7 +336,7 @@ impl<D: DataPlane> Reconciler<D> {
             af_xdp,
             container,
         };
-        self.data_plane.attach_port(id, pod, link)?;
+        self.data_plane.attach_interface(id, pod, link)?;
         progress.attached = true;
         // Without steering filters, the kernel receives the pod's packets from other nodes.
         let admitted = addresses.iter().filter(|_| !bypasses_workers);
@@ -322,12 +351,17 @@ impl<D: DataPlane> Reconciler<D> {
     /// the kernel drops the packets to a pod while its clsact qdisc is removed or added.
     pub(super) fn set_policy_enforced(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         enforced: bool,
     ) -> Result<(), DownReason> {
-        let state = self.ports.get(id).map(|it| &it.state);
-        let Some((&EndpointState::Up { index, mut port }, (network, options))) =
-            state.zip(self.pod(id))
+        let state = self.interfaces.get(id).map(|it| &it.state);
+        let Some((
+            &EndpointState::Up {
+                index,
+                mut interface,
+            },
+            (network, options),
+        )) = state.zip(self.pod(id))
         else {
             return Ok(());
         };
@@ -339,8 +373,8 @@ impl<D: DataPlane> Reconciler<D> {
             self.data_plane.set_bypasses_workers(id, true)?;
             self.data_plane.quiesce();
         }
-        port.policy_enforced = enforced;
-        self.fib.stage(FibUpdate::PutPort { id, port })?;
+        interface.policy_enforced = enforced;
+        self.fib.stage(FibUpdate::PutInterface { id, interface })?;
         self.fib.publish(&mut self.data_plane)?;
         if !enforced && !needs_kernel {
             self.data_plane.set_bypasses_workers(id, false)?;
@@ -348,12 +382,12 @@ impl<D: DataPlane> Reconciler<D> {
                 self.data_plane.add_steering_filter(vni, address)?;
             }
         }
-        self.set_state(id, EndpointState::Up { index, port });
+        self.set_state(id, EndpointState::Up { index, interface });
         Ok(())
     }
 
     /// Undoes the completed steps of [`attach_endpoint`](Self::attach_endpoint), in reverse order.
-    fn undo_attach(&mut self, id: PortId, progress: &AttachProgress, now: Instant) {
+    fn undo_attach(&mut self, id: InterfaceId, progress: &AttachProgress, now: Instant) {
         self.remove_steering_filters(id, progress.filters_added);
         if progress.attached {
             self.detach(id);
@@ -365,7 +399,7 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Removes the filters that steer packets for a pod's addresses to the datapath. Only the
     /// filters for the pod's first `count` addresses are removed.
-    fn remove_steering_filters(&mut self, id: PortId, count: usize) {
+    fn remove_steering_filters(&mut self, id: InterfaceId, count: usize) {
         let Some((network, options)) = self.pod(id) else {
             return;
         };
@@ -373,25 +407,25 @@ impl<D: DataPlane> Reconciler<D> {
         let admitted: Vec<_> = options.addresses.iter().take(count).copied().collect();
         for &address in admitted.iter().rev() {
             if let Err(error) = self.data_plane.remove_steering_filter(vni, address) {
-                warn!(pod = self.ports.pod_name(id), %address, %error, "cannot remove the pod's steering filter");
+                warn!(pod = self.interfaces.pod_name(id), %address, %error, "cannot remove the pod's steering filter");
             }
         }
     }
 
-    fn detach(&mut self, id: PortId) {
-        if let Err(error) = self.data_plane.detach_port(id) {
-            warn!(pod = self.ports.pod_name(id), %error, "cannot detach completely from the pod's interface");
+    fn detach(&mut self, id: InterfaceId) {
+        if let Err(error) = self.data_plane.detach_interface(id) {
+            warn!(pod = self.interfaces.pod_name(id), %error, "cannot detach completely from the pod's interface");
         }
     }
 
     /// Stages FIB updates that remove a pod's entries. It is safe to call this function even if
     /// only some of the pod's entries were added.
-    fn remove_from_fib(&mut self, id: PortId) {
+    fn remove_from_fib(&mut self, id: InterfaceId) {
         let Some((_, options)) = self.pod(id) else {
             return;
         };
         let fib = self.fib.table();
-        let Some(network) = fib.port(id).map(|port| port.network) else {
+        let Some(network) = fib.interface(id).map(|interface| interface.network) else {
             return;
         };
         let here = options.addresses.iter().copied();
@@ -399,77 +433,87 @@ impl<D: DataPlane> Reconciler<D> {
             .filter(|&address| fib.local(network, address) == Some(id))
             .map(|address| FibUpdate::RemoveLocal { network, address })
             .collect();
-        updates.push(FibUpdate::RemovePort { id });
+        updates.push(FibUpdate::RemoveInterface { id });
         for update in updates {
             if let Err(error) = self.fib.stage(update) {
-                error!(pod = self.ports.pod_name(id), %error, "the forwarding table is inconsistent with the pod's state");
+                error!(pod = self.interfaces.pod_name(id), %error, "the forwarding table is inconsistent with the pod's state");
             }
         }
     }
 
     /// Updates the FIB and the datapath from the observed state of an attached interface.
-    fn update_attached(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
+    fn update_attached(&mut self, id: InterfaceId, observed: &ObservedInterface, now: Instant) {
         self.sync_own_xdp(id, observed.own_xdp);
-        let Some(Port {
+        let Some(Endpoint {
             options,
             state,
             backoff,
             ..
-        }) = self.ports.get_mut(id)
+        }) = self.interfaces.get_mut(id)
         else {
             return;
         };
-        let (EndpointState::Up { port, .. }, Some(link)) = (state, &observed.link) else {
+        let (
+            EndpointState::Up {
+                interface: endpoint,
+                ..
+            },
+            Some(link),
+        ) = (state, &observed.link)
+        else {
             return;
         };
         backoff.schedule_recheck(link.index, now);
         // Keep the previous MACs if they cannot be observed.
-        let mac = observed.mac.unwrap_or(port.mac);
-        let gateway_mac = link.mac.unwrap_or(port.gateway_mac);
-        let seen = viaduct_fib::Port {
-            policy_enforced: port.policy_enforced,
-            ..fib_port(port.network, port.limits, mac, gateway_mac, link)
+        let mac = observed.mac.unwrap_or(endpoint.mac);
+        let gateway_mac = link.mac.unwrap_or(endpoint.gateway_mac);
+        let seen = viaduct_fib::PodInterface {
+            policy_enforced: endpoint.policy_enforced,
+            ..fib_interface(endpoint.network, endpoint.limits, mac, gateway_mac, link)
         };
-        if seen == *port {
+        if seen == *endpoint {
             return;
         }
-        let mac_changed = mac != port.mac;
-        *port = seen;
-        let update = FibUpdate::PutPort { id, port: seen };
+        let mac_changed = mac != endpoint.mac;
+        *endpoint = seen;
+        let update = FibUpdate::PutInterface {
+            id,
+            interface: seen,
+        };
         let pod = options.name.as_str();
         info!(pod, interface = %link.name, %mac, mtu = seen.mtu, "the pod's interface changed");
         match self.fib.stage(update) {
             Ok(()) => self.fib.publish_soon(now),
             Err(error) => error!(%error, "the forwarding table rejected an update"),
         }
-        if mac_changed && let Err(error) = self.data_plane.set_port_mac(id, mac) {
+        if mac_changed && let Err(error) = self.data_plane.set_interface_mac(id, mac) {
             warn!(%error, "cannot update the pod's MAC in the datapath; the kernel may not receive its \
                  packets");
         }
     }
 
-    pub(super) fn set_state(&mut self, id: PortId, state: EndpointState) {
-        if let Some(port) = self.ports.get_mut(id) {
-            port.state = state;
+    pub(super) fn set_state(&mut self, id: InterfaceId, state: EndpointState) {
+        if let Some(interface) = self.interfaces.get_mut(id) {
+            interface.state = state;
             self.status_stale = true;
         }
     }
 
-    fn pod(&self, id: PortId) -> Option<(&NetworkOptions, &PortOptions)> {
-        let options = self.ports.options(id)?;
+    fn pod(&self, id: InterfaceId) -> Option<(&NetworkOptions, &InterfaceOptions)> {
+        let options = self.interfaces.options(id)?;
         let network = self.options.networks.get(options.network)?;
         Some((network, options))
     }
 }
 
-fn fib_port(
+fn fib_interface(
     network: NetworkId,
     limits: BandwidthLimits,
     mac: MacAddr,
     gateway_mac: MacAddr,
     link: &LinkInfo,
-) -> viaduct_fib::Port {
-    viaduct_fib::Port {
+) -> viaduct_fib::PodInterface {
+    viaduct_fib::PodInterface {
         network,
         mac,
         gateway_mac,

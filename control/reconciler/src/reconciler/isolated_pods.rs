@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tracing::{info, warn};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_ir::Policies;
 use viaduct_nftables::Table;
 use viaduct_policy::ruleset::{PolicyRuleset, selects};
 
 use super::Reconciler;
 use super::backoff::InterfaceBackoff;
-use super::endpoint::{DownReason, EndpointState, Port, check_link};
+use super::endpoint::{DownReason, Endpoint, EndpointState, check_link};
 use crate::data_plane::DataPlane;
-use crate::observe::ObservedPort;
-use crate::options::PortOptions;
+use crate::observe::ObservedInterface;
+use crate::options::InterfaceOptions;
 use crate::rules_first::RulesetState;
 
 /// The current network policies and the progress of their enforcement.
@@ -38,18 +38,18 @@ pub(super) struct PolicyEnforcement {
 
 impl PolicyEnforcement {
     /// Returns whether a policy selects `pod`. Policies apply only in the default network.
-    pub(super) fn selects(&self, pod: &PortOptions) -> bool {
+    pub(super) fn selects(&self, pod: &InterfaceOptions) -> bool {
         let mut addresses = pod.addresses.iter();
         pod.network == 0 && addresses.any(|it| self.policies.selects(it))
     }
 
-    fn awaits_rules(&self, pod: &PortOptions) -> bool {
+    fn awaits_rules(&self, pod: &InterfaceOptions) -> bool {
         (pod.addresses.iter()).any(|it| self.awaiting_rules.contains(it))
     }
 
     /// Returns whether every address of `pod` is isolated by a network policy. Audit-only policies
     /// do not count.
-    fn isolates(&self, pod: &PortOptions) -> bool {
+    fn isolates(&self, pod: &InterfaceOptions) -> bool {
         let mut addresses = pod.addresses.iter();
         addresses.all(|it| self.policies.isolated.contains_key(it))
     }
@@ -91,7 +91,7 @@ impl<D: DataPlane> Reconciler<D> {
         compiled: &Arc<PolicyRuleset>,
         ruleset: RulesetState,
         installed: Option<&Table>,
-    ) -> Vec<PortId> {
+    ) -> Vec<InterfaceId> {
         self.policies
             .sync_datapath(&mut self.data_plane, compiled, ruleset.is_installed());
         let policies = &compiled.policies;
@@ -103,38 +103,42 @@ impl<D: DataPlane> Reconciler<D> {
             // Lift the interlock before the rules are removed, or it would block the pod's traffic.
             self.sync_interlock();
         }
-        let ports = self.ports.iter().filter(|(_, port)| {
-            let isolated = self.policies.selects(&port.options);
-            match port.state {
-                EndpointState::Up { .. } if port.is_policy_enforced() => !isolated,
-                EndpointState::Up { .. } => isolated && !self.policies.awaits_rules(&port.options),
+        let interfaces = self.interfaces.iter().filter(|(_, interface)| {
+            let isolated = self.policies.selects(&interface.options);
+            match interface.state {
+                EndpointState::Up { .. } if interface.is_policy_enforced() => !isolated,
+                EndpointState::Up { .. } => {
+                    isolated && !self.policies.awaits_rules(&interface.options)
+                }
                 EndpointState::Isolated { .. } => !isolated,
                 // A pod that is down is checked again anyway.
                 EndpointState::Down(_) => false,
             }
         });
-        ports.map(|(&id, _)| id).collect()
+        interfaces.map(|(&id, _)| id).collect()
     }
 
     /// Passes the pods that a network policy isolates to the datapath. The datapath blocks the
     /// traffic of those pods whenever Viaduct's nftables table is missing
     /// (`router/bpf/policy/interlock.h`).
     pub(crate) fn sync_interlock(&mut self) {
-        let ports = self.ports.values();
+        let endpoints = self.interfaces.values();
         // With encryption, an audited pod that has no other eBPF programs needs the interlock too.
         let encrypts = self.options.underlay.requires_encryption();
-        let isolated = ports.filter(|port| {
-            self.policies.isolates(&port.options)
-                || (encrypts && self.policies.selects(&port.options))
+        let isolated = endpoints.filter(|interface| {
+            self.policies.isolates(&interface.options)
+                || (encrypts && self.policies.selects(&interface.options))
         });
-        let interfaces: BTreeSet<u32> =
-            isolated.filter_map(Port::policy_enforced_ifindex).collect();
-        let selected = self.ports.values().filter_map(|port| {
+        let interfaces: BTreeSet<u32> = isolated
+            .filter_map(Endpoint::policy_enforced_ifindex)
+            .collect();
+        let selected = self.interfaces.values().filter_map(|interface| {
             let pending = || {
-                port.attached()
-                    .filter(|_| self.policies.selects(&port.options))
+                interface
+                    .attached()
+                    .filter(|_| self.policies.selects(&interface.options))
             };
-            port.policy_enforced_ifindex().or_else(pending)
+            interface.policy_enforced_ifindex().or_else(pending)
         });
         let done = self
             .data_plane
@@ -150,19 +154,20 @@ impl<D: DataPlane> Reconciler<D> {
     /// `true` if the kernel handles all of its traffic, so that the caller has nothing more to do.
     pub(super) fn apply_policy_change(
         &mut self,
-        id: PortId,
-        observed: &ObservedPort,
+        id: InterfaceId,
+        observed: &ObservedInterface,
         now: Instant,
     ) -> bool {
-        let Some(port) = self.ports.get(id) else {
+        let Some(interface) = self.interfaces.get(id) else {
             return false;
         };
         let (policed, was) = (
-            self.policies.selects(&port.options),
-            port.is_policy_enforced(),
+            self.policies.selects(&interface.options),
+            interface.is_policy_enforced(),
         );
-        let attached = port.attached().is_some();
-        if policed == was || (policed && attached && self.policies.awaits_rules(&port.options)) {
+        let attached = interface.attached().is_some();
+        if policed == was || (policed && attached && self.policies.awaits_rules(&interface.options))
+        {
             return false;
         }
         if policed && !self.data_plane.can_offload_policy_flows() {
@@ -177,18 +182,18 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Detaches the datapath from a pod, so that the kernel handles the pod's traffic. Marks the
     /// pod as down if its interface is missing or down.
-    fn isolate(&mut self, id: PortId, observed: &ObservedPort, now: Instant) {
-        let Some(port) = self.ports.get(id) else {
+    fn isolate(&mut self, id: InterfaceId, observed: &ObservedInterface, now: Instant) {
+        let Some(interface) = self.interfaces.get(id) else {
             return;
         };
-        let known = port.mac();
+        let known = interface.mac();
         let link = observed.link.as_ref().ok_or(DownReason::NoInterface);
         let carries = link.and_then(check_link);
-        if carries.is_ok() && matches!(port.state, EndpointState::Down(_)) {
-            let pod = &port.options.name;
+        if carries.is_ok() && matches!(interface.state, EndpointState::Down(_)) {
+            let pod = &interface.options.name;
             info!(pod, "the pod is up, and uses the kernel fallback");
         }
-        if port.attached().is_some() {
+        if interface.attached().is_some() {
             self.bring_down(id, DownReason::Isolated, now);
         }
         let mac = observed.mac.or(known);
@@ -196,8 +201,8 @@ impl<D: DataPlane> Reconciler<D> {
             id,
             carries.map_or_else(EndpointState::Down, |()| EndpointState::Isolated { mac }),
         );
-        if let Some(port) = self.ports.get_mut(id) {
-            port.backoff = InterfaceBackoff::default();
+        if let Some(interface) = self.interfaces.get_mut(id) {
+            interface.backoff = InterfaceBackoff::default();
         }
     }
 }

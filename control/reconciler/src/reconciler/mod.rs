@@ -7,8 +7,8 @@ mod backoff;
 mod endpoint;
 mod endpoints;
 mod fib_writer;
+mod interface_table;
 mod isolated_pods;
-mod port_table;
 mod route_index;
 mod route_status;
 mod routes;
@@ -27,19 +27,19 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 use tracing::warn;
-use viaduct_fib::{FibPublisher, NetworkId, PortId};
+use viaduct_fib::{FibPublisher, InterfaceId, NetworkId};
 use viaduct_services::ruleset::ServiceRuleset;
 
 use crate::data_plane::DataPlane;
 use crate::egress::GatewayTunnel;
 use crate::error::AgentError;
 use crate::observe::{ObservedUnderlay, ObservedVtep};
-use crate::options::{AgentOptions, OptionsError, PortOptions, RouteOptions};
+use crate::options::{AgentOptions, InterfaceOptions, OptionsError, RouteOptions};
 use crate::status::{AgentStatus, FallbackStatus, ShapingStatus, StatusHandle};
-use endpoint::Port;
+use endpoint::Endpoint;
 use fib_writer::FibWriter;
+use interface_table::InterfaceTable;
 use isolated_pods::PolicyEnforcement;
-use port_table::PortTable;
 use route_index::RouteIndex;
 use route_status::RouteStatusTable;
 use underlay::UnderlayInterface;
@@ -61,7 +61,7 @@ pub(crate) struct Reconciler<D> {
     fib: FibWriter,
     pub(crate) data_plane: D,
     pub(crate) underlay: UnderlayInterface,
-    pub(crate) ports: PortTable,
+    pub(crate) interfaces: InterfaceTable,
     /// The network policies, which determine the pods whose traffic the kernel handles.
     policies: PolicyEnforcement,
     /// This host's own addresses.
@@ -100,7 +100,7 @@ impl<D: DataPlane> Reconciler<D> {
         now: Instant,
     ) -> Result<Self, AgentError> {
         let mut reconciler = Self {
-            ports: PortTable::new(&options),
+            interfaces: InterfaceTable::new(&options),
             options,
             fib: FibWriter::new(publisher),
             underlay: UnderlayInterface::new(),
@@ -147,12 +147,12 @@ impl<D: DataPlane> Reconciler<D> {
         Ok(())
     }
 
-    /// Shuts down the reconciler and returns the datapath. Unless the `keep_ports` option is set,
+    /// Shuts down the reconciler and returns the datapath. Unless the `keep_interfaces` option is set,
     /// the datapath is first detached from the pods, so that the kernel forwards their packets. The
     /// FIB is left unchanged.
     pub(crate) fn shut_down(mut self) -> D {
-        if !self.options.keep_ports {
-            self.release_ports();
+        if !self.options.keep_interfaces {
+            self.release_interfaces();
         }
         self.report();
         self.data_plane
@@ -225,7 +225,7 @@ impl<D: DataPlane> Reconciler<D> {
     }
 
     fn kernel_pod_addresses(&self) -> Vec<IpAddr> {
-        let pods = self.options.ports.iter();
+        let pods = self.options.interfaces.iter();
         let pods = pods.filter(|it| it.needs_kernel(self.options.fallback.is_some()));
         pods.flat_map(|it| it.addresses.clone()).collect()
     }
@@ -239,16 +239,16 @@ impl<D: DataPlane> Reconciler<D> {
     /// Fails without changing anything if they are inconsistent or the FIB rejects them.
     pub(crate) fn reconfigure(
         &mut self,
-        ports: Vec<PortOptions>,
+        interfaces: Vec<InterfaceOptions>,
         routes: impl Into<Arc<Vec<RouteOptions>>>,
         now: Instant,
-    ) -> Result<(Vec<PortId>, Vec<IpAddr>), AgentError> {
-        let (ports, routes) = self.validate(ports, routes.into())?;
+    ) -> Result<(Vec<InterfaceId>, Vec<IpAddr>), AgentError> {
+        let (interfaces, routes) = self.validate(interfaces, routes.into())?;
         // This is the last fallible step, and it is atomic.
         let vteps = self.set_routes(routes, now)?;
-        let ids = self.set_ports(&ports, now);
+        let ids = self.set_interfaces(&interfaces, now);
         let before = self.kernel_pod_addresses();
-        self.options.ports = ports;
+        self.options.interfaces = interfaces;
         if before != self.kernel_pod_addresses() {
             self.sync_kernel_addresses();
         }
@@ -261,17 +261,17 @@ impl<D: DataPlane> Reconciler<D> {
     /// and their routes by `routes`. On success, returns both arguments unchanged.
     fn validate(
         &mut self,
-        mut ports: Vec<PortOptions>,
+        mut interfaces: Vec<InterfaceOptions>,
         mut routes: Arc<Vec<RouteOptions>>,
-    ) -> Result<(Vec<PortOptions>, Arc<Vec<RouteOptions>>), OptionsError> {
+    ) -> Result<(Vec<InterfaceOptions>, Arc<Vec<RouteOptions>>), OptionsError> {
         let mut swap = |options: &mut AgentOptions| {
-            std::mem::swap(&mut options.ports, &mut ports);
+            std::mem::swap(&mut options.interfaces, &mut interfaces);
             std::mem::swap(&mut options.routes, &mut routes);
         };
         swap(&mut self.options);
         let result = self.options.check();
         swap(&mut self.options);
-        result.map(|()| (ports, routes))
+        result.map(|()| (interfaces, routes))
     }
 
     /// Returns a handle for reading the status.
@@ -293,11 +293,17 @@ impl<D: DataPlane> Reconciler<D> {
         if underlay != self.options.underlay.name {
             underlay.clone_into(&mut options.to_mut().underlay.name);
         }
-        for port in self.ports.values().filter(|port| port.has_changed()) {
-            let mut ports = options.to_mut().ports.iter_mut();
-            if let Some(wanted) = ports.find(|wanted| wanted.is_same_pod(&port.options)) {
-                wanted.binding.clone_from(&port.options.binding);
-                port.interface().clone_into(&mut wanted.endpoint.interface);
+        for interface in self
+            .interfaces
+            .values()
+            .filter(|interface| interface.has_changed())
+        {
+            let mut interfaces = options.to_mut().interfaces.iter_mut();
+            if let Some(wanted) = interfaces.find(|wanted| wanted.is_same_pod(&interface.options)) {
+                wanted.binding.clone_from(&interface.options.binding);
+                interface
+                    .interface()
+                    .clone_into(&mut wanted.endpoint.interface);
             }
         }
         options
@@ -305,7 +311,7 @@ impl<D: DataPlane> Reconciler<D> {
 
     /// Returns when the next timer expires, or `None` if no timer is pending.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        let retries = self.ports.values().filter_map(Port::retry_at);
+        let retries = self.interfaces.values().filter_map(Endpoint::retry_at);
         let probes = self.route_index.next_due();
         let underlay = self.underlay.retry_at();
         let rest = self.fib.publish_at().into_iter().chain(underlay);

@@ -5,31 +5,35 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tracing::warn;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::Reconciler;
-use super::endpoint::{DownReason, EndpointState, Port};
+use super::endpoint::{DownReason, Endpoint, EndpointState};
 use super::vtep::Vtep;
 use crate::data_plane::DataPlane;
 use crate::next_hop::{self, IPV6_MIN_MTU, UnresolvedReason};
 use crate::options::{AgentOptions, RouteOptions};
-use crate::status::{AgentStatus, NodeRoute, PortState, PortStatus, RouteState, UnderlayStatus};
+use crate::status::{
+    AgentStatus, InterfaceState, InterfaceStatus, NodeRoute, RouteState, UnderlayStatus,
+};
 
 impl<D: DataPlane> Reconciler<D> {
     /// Ends a reconciliation: updates the memif interfaces, and publishes a new status if anything
     /// has changed.
     pub(crate) fn report(&mut self) {
-        self.data_plane.set_memif_pods(&self.ports.memif_pods());
+        self.data_plane
+            .set_memif_pods(&self.interfaces.memif_pods());
         self.status_stale |= self.fib.take_status_stale();
         if !self.status_stale {
             return;
         }
         self.status_stale = false;
         let name = self.underlay_name();
-        let ports = self.ports.iter();
-        let ports = ports.map(|(&id, port)| port_status(id, port, &self.options));
+        let interfaces = self.interfaces.iter();
+        let interfaces =
+            interfaces.map(|(&id, interface)| interface_status(id, interface, &self.options));
         let status = AgentStatus {
-            ports: ports.collect(),
+            interfaces: interfaces.collect(),
             routes: self.route_statuses.list(),
             narrow_paths: Arc::clone(self.route_statuses.narrow_paths()),
             epoch: self.fib.epoch(),
@@ -43,7 +47,7 @@ impl<D: DataPlane> Reconciler<D> {
             underlay_problem: self.underlay.state().err().map(ToString::to_string),
             underlay_lost: self.underlay.lost,
             underlay_mend: self.underlay.state().err().map(|it| it.remedy(name)),
-            slow_path: self.fallback.clone(),
+            kernel_fallback: self.fallback.clone(),
             shaping: self.shaping.clone(),
         };
         self.status.send_replace(Arc::new(status));
@@ -157,32 +161,36 @@ fn ipv6_mtu_warning(pod_mtu: u16) -> Option<String> {
     })
 }
 
-fn port_status(id: PortId, port: &Port, all: &AgentOptions) -> PortStatus {
-    let options = &port.options;
-    let state = match &port.state {
-        EndpointState::Up { port, .. } if !port.policy_enforced => PortState::Up,
-        EndpointState::Up { .. } if options.af_xdp => PortState::Kernel {
+fn interface_status(id: InterfaceId, endpoint: &Endpoint, all: &AgentOptions) -> InterfaceStatus {
+    let options = &endpoint.options;
+    let state = match &endpoint.state {
+        EndpointState::Up {
+            interface: endpoint,
+            ..
+        } if !endpoint.policy_enforced => InterfaceState::Up,
+        EndpointState::Up { .. } if options.af_xdp => InterfaceState::Kernel {
             reason: "a network policy selects it, so workers get only its allowed flows".to_owned(),
         },
-        EndpointState::Up { .. } | EndpointState::Isolated { .. } => PortState::Kernel {
+        EndpointState::Up { .. } | EndpointState::Isolated { .. } => InterfaceState::Kernel {
             reason: DownReason::Isolated.to_string(),
         },
-        EndpointState::Down(reason) => PortState::Down {
+        EndpointState::Down(reason) => InterfaceState::Down {
             reason: reason.to_string(),
-            mend: reason.remedy(port.interface()),
+            mend: reason.remedy(endpoint.interface()),
         },
     };
-    PortStatus {
+    InterfaceStatus {
         id: id.0,
         name: options.name.clone(),
-        interface: port.interface().to_owned(),
-        renamed_from: (port.interface() != options.interface).then(|| options.interface.clone()),
+        interface: endpoint.interface().to_owned(),
+        renamed_from: (endpoint.interface() != options.interface)
+            .then(|| options.interface.clone()),
         network: network_name(all, options.network),
         addresses: options.addresses.clone(),
         granted_sources: options.granted_sources.clone(),
-        mac: port.mac(),
+        mac: endpoint.mac(),
         state,
-        attached_index: port.attached(),
+        attached_index: endpoint.attached(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use tracing::{info, warn};
 use viaduct_encap::MacAddr;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_netlink::{InterfaceAddress, LinkInfo};
 
 use super::Reconciler;
@@ -122,7 +122,7 @@ impl UnderlayInterface {
         let Some(mac) = link.mac.filter(|_| link.mac != self.mac) else {
             return;
         };
-        match data_plane.set_port_mac(PortId::UNDERLAY, mac) {
+        match data_plane.set_interface_mac(InterfaceId::UNDERLAY, mac) {
             Ok(()) => self.mac = Some(mac),
             Err(error) => {
                 warn!(interface = %link.name, %mac, %error, "cannot give the XDP program the underlay's new MAC: packets from other nodes \

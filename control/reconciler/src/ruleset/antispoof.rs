@@ -98,7 +98,7 @@ pub(super) fn fill(
     );
     table.add_chain(FOREIGN_SOURCE6, foreign_source6());
     for (family, chain) in [(V4, FOREIGN_SOURCE), (V6, FOREIGN_SOURCE6)] {
-        for granted in source_grants::sent(&options.ports, family) {
+        for granted in source_grants::sent(&options.interfaces, family) {
             table.add_chain(GRANTED_SOURCE, granted_source());
             table.prepend_rule(chain, granted.goto(GRANTED_SOURCE));
         }
@@ -153,7 +153,7 @@ fn add_pod_sets(table: &mut Table, options: &AgentOptions, macs: &PodMacs) {
         let senders = Set::new([Iifname, SourceMac, Saddr(family)]);
         table.add_set(sender_set(family), senders);
     }
-    for pod in &options.ports {
+    for pod in &options.interfaces {
         if pod.network != 0 {
             table.insert(
                 POD_INTERFACES,
@@ -453,7 +453,7 @@ mod tests {
         route.vtep = "192.0.2.3".parse().unwrap();
         route.prefixes = vec!["10.42.3.0/24".parse().unwrap()];
         Arc::make_mut(&mut options.routes).push(route);
-        options.ports.pop();
+        options.interfaces.pop();
         let script = of(&options).script_from(&before).unwrap();
         let lines: Vec<_> = script.lines().collect();
         assert_eq!(
@@ -472,7 +472,7 @@ mod tests {
     fn other_networks_get_only_on_link_neighbour_discovery() {
         let mut options = testing::options();
         options.networks.push(options.networks[0].clone());
-        options.ports[1].endpoint.network = 1;
+        options.interfaces[1].endpoint.network = 1;
         let text = filled(&options, &PodMacs::new());
         assert!(text.contains("\"pod-b\" : jump isolated"), "{text}");
         assert!(!text.contains("\"pod-b\" . "), "{text}");

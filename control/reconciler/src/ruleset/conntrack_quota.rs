@@ -35,7 +35,7 @@ use self::clients::Clients;
 use self::crowding::{RECENT_SLOTS, RECORD_ASSURED};
 use super::node_sets::NodeSets;
 use super::notrack;
-use crate::options::{NetworkOptions, PortOptions};
+use crate::options::{InterfaceOptions, NetworkOptions};
 
 /// The chain that drops and counts the packets above the quota.
 const CHAIN: &str = "conntrack_quota";
@@ -151,7 +151,7 @@ pub(super) fn fill(
     table: &mut Table,
     network: &NetworkOptions,
     nodes: &NodeSets,
-    pods: &[PortOptions],
+    pods: &[InterfaceOptions],
     conntrack: ConntrackTable,
 ) -> QuotaRules {
     let [interval, slot_interval] = sampling_intervals(conntrack.size);

@@ -29,7 +29,7 @@ use crate::egress::{
     DEVICES, EgressPlan, Exit, Exits, KIND_MASK, MARK_MASK, RETURN_MARK, SNAT_MARK, STALE_BIT,
     STALE_SET, TUNNEL_MARK,
 };
-use crate::options::{NetworkOptions, PortOptions};
+use crate::options::{InterfaceOptions, NetworkOptions};
 
 /// The conntrack mark bit of a connection that has an egress IP, here or on its gateway. No packet
 /// mark has this bit or [`STALE_BIT`], because other software may copy packet marks to connections.
@@ -72,7 +72,7 @@ pub(super) fn fill(
     table: &mut Table,
     plan: &EgressPlan,
     network: &NetworkOptions,
-    pods: &[PortOptions],
+    pods: &[InterfaceOptions],
     proxy: Option<&DnsProxyPlan>,
 ) {
     add_sets(table, plan);
@@ -178,7 +178,7 @@ fn relayed(proxy: Option<&DnsProxyPlan>, chains: &BTreeMap<IpAddr, Verdict>) -> 
 }
 
 /// Returns the rules for the pods' granted sources.
-fn granted(pods: &[PortOptions], chains: &BTreeMap<IpAddr, Verdict>) -> Vec<Rule> {
+fn granted(pods: &[InterfaceOptions], chains: &BTreeMap<IpAddr, Verdict>) -> Vec<Rule> {
     let granted = pods.iter().filter(|it| !it.granted_sources.is_empty());
     let rules = granted.flat_map(|pod| {
         let from_pod = Rule::new().is(Iifname, Value::interface(&pod.interface));

@@ -7,11 +7,11 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, Table, priority};
 use super::antispoof::pod_set;
 use super::egress;
 use super::source_grants::{received, sent};
-use crate::options::PortOptions;
+use crate::options::InterfaceOptions;
 
 /// Adds the chain. It runs just before SNAT, so that the host's rules can assign their conntrack
 /// helpers first.
-pub(super) fn fill(table: &mut Table, pods: &[PortOptions], has_egress: bool) {
+pub(super) fn fill(table: &mut Table, pods: &[InterfaceOptions], has_egress: bool) {
     let rules = Family::ALL.into_iter().flat_map(|family| {
         let own = [[Iifname, Saddr(family)], [Oifname, Daddr(family)]]
             .map(|end| Rule::new().in_set(end, pod_set(family)));

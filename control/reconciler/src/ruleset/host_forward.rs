@@ -6,7 +6,7 @@ use viaduct_nftables::{Chain, Family, Hook, Rule, Table, Value, priority};
 use viaduct_services::ruleset::frontend_dnat_matches;
 
 use super::{OWN_INTERFACE_PREFIX, antispoof, of_family, source_grants};
-use crate::options::{NetworkOptions, PortOptions};
+use crate::options::{InterfaceOptions, NetworkOptions};
 
 /// The mark bit. No other mark of Viaduct has it, and neither do those of kube-proxy, the CNI
 /// plugins, Istio or Tailscale.
@@ -19,7 +19,7 @@ const AFTER_FIREWALLS: i32 = priority::FILTER + 1000;
 pub(super) fn fill(
     table: &mut Table,
     network: &NetworkOptions,
-    pods: &[PortOptions],
+    pods: &[InterfaceOptions],
     overlay: &[Value],
     has_services: bool,
 ) {

@@ -47,7 +47,7 @@ pub(super) fn fill(table: &mut Table, options: &AgentOptions) {
             );
         }
     }
-    for pod in options.ports.iter().filter(|pod| pod.network == 0) {
+    for pod in options.interfaces.iter().filter(|pod| pod.network == 0) {
         for mapping in &pod.host_ports {
             for address in &pod.addresses {
                 add_mapping(table, mapping, *address);
@@ -56,7 +56,10 @@ pub(super) fn fill(table: &mut Table, options: &AgentOptions) {
     }
     table.add_chain(LOOKUP, Chain::new(rules));
     // The route lookup would slow down every new flow. The chains stay, as adding one takes a rewrite.
-    let is_used = options.ports.iter().any(|pod| !pod.host_ports.is_empty());
+    let is_used = options
+        .interfaces
+        .iter()
+        .any(|pod| !pod.host_ports.is_empty());
     for (name, hook) in [
         ("host_ports_in", Hook::Prerouting),
         ("host_ports_out", Hook::Output),
@@ -98,7 +101,7 @@ mod tests {
             to: 53,
         };
         let here = [mapping(None, 8053), mapping(Some("192.0.2.1"), 8054)];
-        options.ports[0].host_ports = here.into();
+        options.interfaces[0].host_ports = here.into();
         let mut table = Table::new("node x".into());
         fill(&mut table, &options);
         for (set, element) in [

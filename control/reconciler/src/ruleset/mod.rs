@@ -142,23 +142,33 @@ pub(crate) fn build_table(
     }
     if let Some(plan) = cluster_rules.egress {
         let proxy = (cluster_rules.policies).and_then(|it| it.policies.dns_proxy.as_deref());
-        egress::fill(&mut table, plan, network, &options.ports, proxy);
+        egress::fill(&mut table, plan, network, &options.interfaces, proxy);
     }
     if cluster_rules.marks_forwarded {
-        host_forward::fill(&mut table, network, &options.ports, &overlay, has_services);
+        host_forward::fill(
+            &mut table,
+            network,
+            &options.interfaces,
+            &overlay,
+            has_services,
+        );
     }
     if cluster_rules.has_flowtable {
-        flowtables::fill(&mut table, &options.ports, cluster_rules.egress.is_some());
+        flowtables::fill(
+            &mut table,
+            &options.interfaces,
+            cluster_rules.egress.is_some(),
+        );
     }
     source_grants::fill(&mut table, options, &overlay, cluster_rules.policies);
     interlock::fill(&mut table, cluster, has_policies, has_services);
     notrack::fill(&mut table, network, has_policies);
     let quota = (cluster_rules.conntrack)
-        .map(|it| conntrack_quota::fill(&mut table, network, nodes, &options.ports, it));
+        .map(|it| conntrack_quota::fill(&mut table, network, nodes, &options.interfaces, it));
     shared_hooks::fill(&mut table, quota, has_policies, has_services);
     let source_nat = SourceNat {
         network,
-        pods: &options.ports,
+        pods: &options.interfaces,
         overlay: &overlay,
         underlay,
         encrypted_vteps: (options.underlay.encryption.as_ref()).map(|_| options.underlay.addresses),

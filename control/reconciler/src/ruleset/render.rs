@@ -18,7 +18,7 @@ use crate::options::AgentOptions;
 pub fn ruleset(options: &AgentOptions, overlay_mtu: u32) -> Option<Table> {
     let fallback_options = options.fallback.as_ref()?;
     let overlay = [&*fallback_options.device, &*fallback_options.device6];
-    let pods = options.ports.iter();
+    let pods = options.interfaces.iter();
     let interfaces = pods.clone().map(|pod| &*pod.interface);
     let followed: Vec<&str> = interfaces.chain(overlay).collect();
     let limited = pods

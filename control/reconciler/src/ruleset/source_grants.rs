@@ -11,18 +11,23 @@ use viaduct_policy::ruleset::PolicyRuleset;
 
 use super::node_sets::node_set;
 use super::{DISCOVERY, of_family};
-use crate::options::{AgentOptions, PortOptions};
+use crate::options::{AgentOptions, InterfaceOptions};
 
 /// Returns disjoint matches for `pod`'s grants in `family`. None needs an interval set: while the
 /// kernel loads that, the granted sources would bypass the pod's policies.
-fn grants(pod: &PortOptions, family: Family, address: Field) -> Vec<Rule> {
+fn grants(pod: &InterfaceOptions, family: Family, address: Field) -> Vec<Rule> {
     let prefixes = IpNet::aggregate(&of_family(&pod.granted_sources, family).collect());
     let lists = prefixes.chunks(Rule::MAX_COMPARED_RANGES);
     (lists.map(|list| Rule::new().is_any_of(address, list.iter().copied()))).collect()
 }
 
 /// Returns the matches for the grants of `pods` in `family`, each on its pod's interface.
-fn matches(pods: &[PortOptions], family: Family, interface: Field, address: Field) -> Vec<Rule> {
+fn matches(
+    pods: &[InterfaceOptions],
+    family: Family,
+    interface: Field,
+    address: Field,
+) -> Vec<Rule> {
     let rules = pods.iter().flat_map(|pod| {
         let on_interface = || Rule::new().is(interface, Value::interface(&pod.interface));
         (grants(pod, family, address).into_iter()).map(move |it| on_interface().then(&it))
@@ -31,12 +36,12 @@ fn matches(pods: &[PortOptions], family: Family, interface: Field, address: Fiel
 }
 
 /// Returns the matches for the packets that `pods` send from their granted prefixes.
-pub(super) fn sent(pods: &[PortOptions], family: Family) -> impl Iterator<Item = Rule> {
+pub(super) fn sent(pods: &[InterfaceOptions], family: Family) -> impl Iterator<Item = Rule> {
     matches(pods, family, Iifname, Saddr(family)).into_iter()
 }
 
 /// Returns the matches for the packets that are routed to `pods` for their granted prefixes.
-pub(super) fn received(pods: &[PortOptions], family: Family) -> impl Iterator<Item = Rule> {
+pub(super) fn received(pods: &[InterfaceOptions], family: Family) -> impl Iterator<Item = Rule> {
     matches(pods, family, Oifname, Daddr(family)).into_iter()
 }
 
@@ -49,7 +54,7 @@ pub(super) fn fill(
 ) {
     let (mut prerouting, mut forward, mut output) = (Vec::new(), Vec::new(), Vec::new());
     let granted = options
-        .ports
+        .interfaces
         .iter()
         .filter(|it| !it.granted_sources.is_empty());
     for (index, pod) in granted.enumerate() {
@@ -114,7 +119,7 @@ mod tests {
 
     #[test]
     fn many_grants_need_no_interval_set() {
-        let mut pods = testing::options().ports;
+        let mut pods = testing::options().interfaces;
         let prefix = |it| format!("198.18.{}.0/24", 2 * it).parse().unwrap();
         pods[0].granted_sources = (0..20).map(prefix).collect();
         let rules: Vec<_> = sent(&pods, Family::V4).collect();

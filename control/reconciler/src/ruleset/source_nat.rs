@@ -31,7 +31,7 @@ use viaduct_services::ruleset::dnat_matches;
 
 use super::node_sets::node_set;
 use super::{LOOPBACK, antispoof, nat_tracking, of_family, source_grants};
-use crate::options::{NetworkOptions, PortOptions, UnderlayAddresses};
+use crate::options::{InterfaceOptions, NetworkOptions, UnderlayAddresses};
 
 /// The mark bit with which kube-proxy requests masquerading (`--iptables-masquerade-bit`).
 const KUBE_PROXY_MASQUERADE_BIT: u32 = 1 << 14;
@@ -39,7 +39,7 @@ const KUBE_PROXY_MASQUERADE_BIT: u32 = 1 << 14;
 /// The inputs of the source NAT rules.
 pub(super) struct SourceNat<'a> {
     pub(super) network: &'a NetworkOptions,
-    pub(super) pods: &'a [PortOptions],
+    pub(super) pods: &'a [InterfaceOptions],
     /// The names of the VXLAN devices.
     pub(super) overlay: &'a [Value],
     /// The name of the underlay interface.

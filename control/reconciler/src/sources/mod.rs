@@ -33,7 +33,7 @@ use viaduct_gossip::{ClaimAges, GossipNodeState, NodeRecord, PrefixClaim, Record
 use self::addresses::NetworkMember;
 use self::moved_pods::without_undelegated;
 use self::static_entries::StaticReservations;
-use crate::options::{NetworkOptions, PortOptions, RouteOptions, UnderlayAddresses};
+use crate::options::{InterfaceOptions, NetworkOptions, RouteOptions, UnderlayAddresses};
 
 pub use self::node_addresses::MAX_ADDED_ADDRESSES;
 pub use cluster::{ClusterNode, ClusterVtep, gossip_addresses};
@@ -72,7 +72,7 @@ pub struct Sources {
     /// This node's underlay addresses.
     pub own: UnderlayAddresses,
     /// The maximum number of pods.
-    pub max_ports: usize,
+    pub max_pods: usize,
     /// The entries from the configuration file.
     pub file: StaticEntries,
     /// The entries added by CLI commands.
@@ -92,7 +92,7 @@ pub struct Sources {
 #[derive(Clone, Debug, Default)]
 pub struct StaticEntries {
     /// This node's pods.
-    pub ports: Vec<PortOptions>,
+    pub interfaces: Vec<InterfaceOptions>,
     /// The static routes to other nodes.
     pub routes: Vec<StaticRoute>,
     /// The parts of this node's prefixes that are delegated to other nodes.
@@ -211,7 +211,7 @@ pub struct NodeGrant {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergedState {
     /// This node's pods, starting with those from the configuration file.
-    pub ports: Vec<PortOptions>,
+    pub interfaces: Vec<InterfaceOptions>,
     /// The routes to other nodes.
     pub routes: Vec<RouteOptions>,
     /// The origin of each route, in the order of `routes`.

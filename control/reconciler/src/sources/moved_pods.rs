@@ -28,7 +28,7 @@ pub(super) fn without_undelegated(sources: &Sources) -> (Cow<'_, Sources>, Vec<R
         (Source::File, &mut all.file),
         (Source::Command, &mut all.command),
     ] {
-        for pod in entries.ports.iter_mut().map(|it| &mut it.endpoint) {
+        for pod in entries.interfaces.iter_mut().map(|it| &mut it.endpoint) {
             pod.addresses.retain(|address| {
                 let why = reasons.get(&(pod.network, *address));
                 rejected.extend(why.map(|why| RejectedEntry {
@@ -49,7 +49,11 @@ pub(super) fn without_undelegated(sources: &Sources) -> (Cow<'_, Sources>, Vec<R
 /// Returns the reason against each address of a moved pod, by network. A pod keeps its address
 /// while the owner or its delegations are unknown, so that it outlives the control plane.
 fn undelegated(sources: &Sources) -> BTreeMap<(usize, IpAddr), String> {
-    let pods = sources.file.ports.iter().chain(&sources.command.ports);
+    let pods = sources
+        .file
+        .interfaces
+        .iter()
+        .chain(&sources.command.interfaces);
     let addresses: Vec<_> = (pods.filter(|it| it.moved))
         .flat_map(|pod| pod.addresses.iter().map(|it| (pod.network, *it)))
         .collect();
@@ -58,7 +62,7 @@ fn undelegated(sources: &Sources) -> BTreeMap<(usize, IpAddr), String> {
     }
     let mut others = sources.clone();
     for entries in [&mut others.file, &mut others.command] {
-        entries.ports.retain(|it| !it.moved);
+        entries.interfaces.retain(|it| !it.moved);
     }
     // An unreachable owner's last delegations stay in force.
     for node in &mut others.announced {

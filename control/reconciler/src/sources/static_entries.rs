@@ -9,7 +9,7 @@ use viaduct_encap::MacAddr;
 
 use super::prefix_map::PrefixMap;
 use super::{Merger, PrefixOwner, RouteOrigin, Source, StaticRoute};
-use crate::options::{MAX_NODE_ROUTES, PortOptions, unusable_vtep};
+use crate::options::{InterfaceOptions, MAX_NODE_ROUTES, unusable_vtep};
 
 /// A node that is the target of static routes.
 #[derive(Debug)]
@@ -90,34 +90,36 @@ impl Merger<'_> {
             (Source::Command, &sources.command),
         ];
         for (source, entries) in both {
-            for port in &entries.ports {
-                let own = || port.addresses.iter().map(|a| (port.network, *a));
-                let why = if port.network >= sources.networks.len() {
+            for endpoint in &entries.interfaces {
+                let own = || endpoint.addresses.iter().map(|a| (endpoint.network, *a));
+                let why = if endpoint.network >= sources.networks.len() {
                     Some("its network does not exist".to_owned())
-                } else if self.merged.ports.len() >= sources.max_ports {
-                    let most = sources.max_ports;
+                } else if self.merged.interfaces.len() >= sources.max_pods {
+                    let most = sources.max_pods;
                     Some(format!(
                         "the limit of {most} pods (workers.max_pods) is reached"
                     ))
-                } else if names.contains(&port.name) {
+                } else if names.contains(&endpoint.name) {
                     Some("another pod has its name".to_owned())
-                } else if interfaces.contains(&port.interface) {
-                    let interface = &port.interface;
+                } else if interfaces.contains(&endpoint.interface) {
+                    let interface = &endpoint.interface;
                     Some(format!("its interface {interface} is another pod's"))
                 } else {
                     let taken = own().find(|address| addresses.contains(address));
                     taken.map(|(_, address)| format!("{address} is another pod's"))
                 };
                 if let Some(why) = why {
-                    self.reject_static(source, &port.name, why, "port");
+                    self.reject_static(source, &endpoint.name, why, "port");
                     continue;
                 }
-                names.insert(&port.name);
-                interfaces.insert(&port.interface);
+                names.insert(&endpoint.name);
+                interfaces.insert(&endpoint.interface);
                 addresses.extend(own());
                 self.pods
                     .extend(own().map(|(network, a)| (network, IpNet::from(a))));
-                self.merged.ports.push(PortOptions::clone(port));
+                self.merged
+                    .interfaces
+                    .push(InterfaceOptions::clone(endpoint));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::store::DesiredSysctls;
-use crate::options::{NetworkOptions, PortOptions};
+use crate::options::{InterfaceOptions, NetworkOptions};
 
 /// The sysctls that the agent must set, and messages about the host sysctls that the agent leaves
 /// for the operator to change.
@@ -58,7 +58,7 @@ impl<'a> SysctlInputs<'a> {
         underlay: &'a str,
         network: &NetworkOptions,
         devices: &'a [&'a str],
-        pods: impl Iterator<Item = &'a PortOptions>,
+        pods: impl Iterator<Item = &'a InterfaceOptions>,
     ) -> Self {
         let mut inputs = Self {
             underlay,

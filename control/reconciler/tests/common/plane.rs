@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use ipnet::IpNet;
 use viaduct_encap::{MacAddr, Vni, VtepMacs};
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_netlink::LinkInfo;
 use viaduct_reconciler::{
     AgentOptions, DataPlane, DataPlaneError, NetworkOptions, PodAttachParams, UnderlayAddresses,
@@ -38,11 +38,11 @@ pub(crate) fn options(pods: &str, cluster: &str) -> AgentOptions {
             pod_prefixes: vec![pods.parse().unwrap()],
             cluster_prefixes: vec![cluster.parse().unwrap()],
         }],
-        ports: Vec::new(),
+        interfaces: Vec::new(),
         routes: Arc::default(),
         peers: Vec::new(),
         gossip_port: None,
-        keep_ports: false,
+        keep_interfaces: false,
         fallback: None,
     }
 }
@@ -81,9 +81,9 @@ impl DataPlane for RecordingDataPlane {
         Ok(())
     }
 
-    fn forget_port(&mut self, _: PortId) {}
+    fn forget_interface(&mut self, _: InterfaceId) {}
 
-    fn set_port_mac(&mut self, id: PortId, mac: MacAddr) -> Result<(), DataPlaneError> {
+    fn set_interface_mac(&mut self, id: InterfaceId, mac: MacAddr) -> Result<(), DataPlaneError> {
         self.record(format!("mac {} {mac}", id.0));
         Ok(())
     }
@@ -101,9 +101,9 @@ impl DataPlane for RecordingDataPlane {
         Ok(())
     }
 
-    fn attach_port(
+    fn attach_interface(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         _: PodAttachParams<'_>,
         link: &LinkInfo,
     ) -> Result<(), DataPlaneError> {
@@ -111,7 +111,7 @@ impl DataPlane for RecordingDataPlane {
         Ok(())
     }
 
-    fn detach_port(&mut self, id: PortId) -> Result<(), DataPlaneError> {
+    fn detach_interface(&mut self, id: InterfaceId) -> Result<(), DataPlaneError> {
         self.record(format!("detach {}", id.0));
         Ok(())
     }

@@ -4,7 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use viaduct_encap::{MacAddr, Tunnel, TunnelParams, Vni, VtepMacs};
-use viaduct_fib::{FibUpdate, Network, NetworkId, NextHop, NextHopState, Port, PortId, TunnelId};
+use viaduct_fib::{
+    FibUpdate, InterfaceId, Network, NetworkId, NextHop, NextHopState, PodInterface, TunnelId,
+};
 
 pub(crate) fn vni(number: u32) -> Vni {
     Vni::new(number).expect("a VNI has 24 bits")
@@ -20,8 +22,8 @@ pub(crate) fn network(vni_number: u32) -> Network {
     }
 }
 
-pub(crate) fn port(network: u16, identity: u32) -> Port {
-    Port {
+pub(crate) fn interface(network: u16, identity: u32) -> PodInterface {
+    PodInterface {
         network: NetworkId(network),
         mac: MacAddr([2, 0, 0, 0, 1, 1]),
         gateway_mac: MacAddr([2, 0, 0, 0, 1, 2]),
@@ -66,10 +68,10 @@ pub(crate) fn put_network(id: u16, vni_number: u32) -> FibUpdate {
     }
 }
 
-pub(crate) fn put_port(id: u16, network: u16) -> FibUpdate {
-    FibUpdate::PutPort {
-        id: PortId(id),
-        port: port(network, 0),
+pub(crate) fn put_interface(id: u16, network: u16) -> FibUpdate {
+    FibUpdate::PutInterface {
+        id: InterfaceId(id),
+        interface: interface(network, 0),
     }
 }
 
@@ -77,7 +79,7 @@ pub(crate) fn put_local(network: u16, address: &str, port: u16) -> FibUpdate {
     FibUpdate::PutLocal {
         network: NetworkId(network),
         address: ip(address),
-        port: PortId(port),
+        interface: InterfaceId(port),
     }
 }
 

@@ -98,7 +98,7 @@ impl BpfDatapath {
         name: &str,
         ifindex: u32,
     ) -> Result<Option<FdLink>, AttachError> {
-        let program = "viaduct_tc_trunk";
+        let program = "viaduct_tc_upcall";
         if !self.clsact {
             let link = self.attach_tcx(program, name, TcAttachType::Ingress);
             return link.map(Some);

@@ -16,7 +16,7 @@ const MAX_HEADER_LEN: usize = 84;
 
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Port {
+pub(super) struct PodInterface {
     pub(super) ifindex: u32,
     pub(super) vni: u32,
     pub(super) network: u16,
@@ -38,7 +38,7 @@ pub(super) struct Port {
     /// 1 if the workers' frames must pass the qdisc of the veth's host end.
     pub(super) has_ingress_limit: u16,
 }
-bpf_struct! { Port = port {
+bpf_struct! { PodInterface = pod_interface {
     ifindex, vni, network, mtu, mac, gateway_mac, from: forward_from, to: forward_to, by_veth,
     policed: policy_enforced, uses_workers, has_ingress_limit
 } }

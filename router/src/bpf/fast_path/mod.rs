@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aya::Ebpf;
 use aya::maps::{Array, MapData, PerCpuArray};
 use viaduct_encap::MacAddr;
-use viaduct_fib::{FibUpdate, NetworkId, NextHop, Port, PortId, TunnelId};
+use viaduct_fib::{FibUpdate, InterfaceId, NetworkId, NextHop, PodInterface, TunnelId};
 
 pub(crate) use self::keys::TunnelPath;
 use self::keys::{
@@ -26,7 +26,7 @@ use crate::error::RouterError;
 use crate::sys::now;
 
 /// The number of counters per interface (`enum port_counter` in `router/bpf/monitor/counters.h`).
-const COUNTERS_PER_PORT: usize = 4;
+const COUNTERS_PER_INTERFACE: usize = 4;
 
 /// The fast path's packet and byte counters for one interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl FastPathCounters {
 /// The BPF maps that hold the fast path's copy of the FIB and the fast path's traffic counters.
 pub struct FastPathFib {
     maps: FastPathMaps,
-    counters: PerCpuArray<MapData, [BpfTrafficCounter; COUNTERS_PER_PORT]>,
+    counters: PerCpuArray<MapData, [BpfTrafficCounter; COUNTERS_PER_INTERFACE]>,
     /// The current generation, a version number for the fast-path maps. The eBPF programs' per-CPU
     /// lookup caches are valid only until the generation changes.
     generation: Array<MapData, FastPathGeneration>,
@@ -80,18 +80,18 @@ pub struct FastPathFib {
     /// to its BPF map failed.
     generation_write_failed: bool,
     vnis: BTreeMap<NetworkId, u32>,
-    links: BTreeMap<PortId, u32>,
+    links: BTreeMap<InterfaceId, u32>,
     /// The interfaces whose frames must cross the veth pair instead of using `bpf_redirect_peer`.
-    by_veth: BTreeSet<PortId>,
+    by_veth: BTreeSet<InterfaceId>,
     /// The pods that have AF_XDP sockets.
-    with_sockets: BTreeSet<PortId>,
-    ports: BTreeMap<PortId, Port>,
+    with_sockets: BTreeSet<InterfaceId>,
+    interfaces: BTreeMap<InterfaceId, PodInterface>,
     hops: BTreeMap<TunnelId, BpfNextHop>,
 }
 
 struct FastPathMaps {
     links: MirroredHash<u32, u32>,
-    ports: MirroredArray<keys::Port>,
+    interfaces: MirroredArray<keys::PodInterface>,
     vnis: MirroredHash<u32, BpfNetworkEntry>,
     locals: MirroredHash<LocalAddressKey, u32>,
     remotes: RemotePrefixMaps,
@@ -104,7 +104,7 @@ impl FastPathMaps {
     fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         Ok(Self {
             links: MirroredHash::from_ebpf(ebpf, "links")?,
-            ports: MirroredArray::from_ebpf(ebpf, "ports")?,
+            interfaces: MirroredArray::from_ebpf(ebpf, "ports")?,
             vnis: MirroredHash::from_ebpf(ebpf, "vnis")?,
             locals: MirroredHash::from_ebpf(ebpf, "locals")?,
             remotes: RemotePrefixMaps::from_ebpf(ebpf)?,
@@ -117,7 +117,7 @@ impl FastPathMaps {
     fn all(&self) -> impl Iterator<Item = &dyn RepairMap> {
         let others: [&dyn RepairMap; 7] = [
             &self.links,
-            &self.ports,
+            &self.interfaces,
             &self.vnis,
             &self.locals,
             &self.next_hops,
@@ -130,7 +130,7 @@ impl FastPathMaps {
     fn all_mut(&mut self) -> impl Iterator<Item = &mut dyn RepairMap> {
         let others: [&mut dyn RepairMap; 7] = [
             &mut self.links,
-            &mut self.ports,
+            &mut self.interfaces,
             &mut self.vnis,
             &mut self.locals,
             &mut self.next_hops,
@@ -145,7 +145,7 @@ impl FastPathFib {
     /// Takes ownership of the fast-path BPF maps in `ebpf`. The maps are still empty at this point.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
-        let counters = ebpf.take_map("port_counters");
+        let counters = ebpf.take_map("interface_counters");
         let counters = counters.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         let counters =
             PerCpuArray::try_from(counters).map_err(|e| failed(doing)(format_error_chain(&e)))?;
@@ -163,7 +163,7 @@ impl FastPathFib {
             links: BTreeMap::new(),
             by_veth: BTreeSet::new(),
             with_sockets: BTreeSet::new(),
-            ports: BTreeMap::new(),
+            interfaces: BTreeMap::new(),
             hops: BTreeMap::new(),
         };
         fast_path.begin_generation()?;
@@ -193,10 +193,10 @@ impl FastPathFib {
     ///
     /// # Errors
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
-    pub fn set_link(&mut self, id: PortId, ifindex: u32) -> Result<(), RouterError> {
+    pub fn set_link(&mut self, id: InterfaceId, ifindex: u32) -> Result<(), RouterError> {
         self.links.insert(id, ifindex);
-        let port = self.ports.get(&id).copied();
-        let put = port.map_or(Ok(()), |port| self.put_port(id, &port));
+        let interface = self.interfaces.get(&id).copied();
+        let put = interface.map_or(Ok(()), |interface| self.put_interface(id, &interface));
         let doing = "cannot add a pod interface to the fast path";
         put.and(self.maps.links.set(ifindex, id.0.into(), doing))
     }
@@ -204,7 +204,7 @@ impl FastPathFib {
     /// Sets whether XDP sends a pod's known flows to the workers.
     pub(crate) fn set_has_sockets(
         &mut self,
-        id: PortId,
+        id: InterfaceId,
         has_sockets: bool,
     ) -> Result<(), RouterError> {
         if has_sockets {
@@ -212,14 +212,14 @@ impl FastPathFib {
         } else {
             self.with_sockets.remove(&id);
         }
-        let port = self.ports.get(&id).copied();
-        port.map_or(Ok(()), |port| self.put_port(id, &port))
+        let interface = self.interfaces.get(&id).copied();
+        interface.map_or(Ok(()), |interface| self.put_interface(id, &interface))
     }
 
     /// Returns whether frames for the pod interface `id` are sent through its veth pair instead of
     /// being delivered with `bpf_redirect_peer`.
-    pub(crate) fn is_by_veth(&self, id: PortId) -> bool {
-        self.by_veth.contains(&id) || self.ports.get(&id).is_some_and(|it| it.limits.to_pod)
+    pub(crate) fn is_by_veth(&self, id: InterfaceId) -> bool {
+        self.by_veth.contains(&id) || self.interfaces.get(&id).is_some_and(|it| it.limits.to_pod)
     }
 
     /// Selects how frames reach a pod: across its veth pair, where the pod's own XDP program sees
@@ -227,14 +227,14 @@ impl FastPathFib {
     ///
     /// # Errors
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
-    pub fn set_by_veth(&mut self, id: PortId, by_veth: bool) -> Result<(), RouterError> {
+    pub fn set_by_veth(&mut self, id: InterfaceId, by_veth: bool) -> Result<(), RouterError> {
         let changed = if by_veth {
             self.by_veth.insert(id)
         } else {
             self.by_veth.remove(&id)
         };
-        let port = self.ports.get(&id).copied().filter(|_| changed);
-        port.map_or(Ok(()), |port| self.put_port(id, &port))
+        let interface = self.interfaces.get(&id).copied().filter(|_| changed);
+        interface.map_or(Ok(()), |interface| self.put_interface(id, &interface))
     }
 
     /// Sets the underlay's ifindex and MAC.
@@ -242,13 +242,13 @@ impl FastPathFib {
     /// # Errors
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
     pub fn set_underlay(&mut self, ifindex: u32, mac: MacAddr) -> Result<(), RouterError> {
-        let port = keys::Port {
+        let interface = keys::PodInterface {
             ifindex,
             gateway_mac: mac.0,
-            ..keys::Port::default()
+            ..keys::PodInterface::default()
         };
         let doing = "cannot add the underlay interface to the fast path";
-        self.maps.ports.set(0, port, doing)
+        self.maps.interfaces.set(0, interface, doing)
     }
 
     /// Clears the ifindex of a pod interface or of the underlay. The fast path then stops
@@ -256,17 +256,17 @@ impl FastPathFib {
     ///
     /// # Errors
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
-    pub fn unset_link(&mut self, id: PortId) -> Result<(), RouterError> {
+    pub fn unset_link(&mut self, id: InterfaceId) -> Result<(), RouterError> {
         let doing = "cannot remove an interface from the fast path";
-        if id == PortId::UNDERLAY {
-            return self.maps.ports.unset(&0, doing);
+        if id == InterfaceId::UNDERLAY {
+            return self.maps.interfaces.unset(&0, doing);
         }
         self.by_veth.remove(&id);
         self.with_sockets.remove(&id);
         let ifindex = self.links.remove(&id);
         let unlinked = ifindex.map_or(Ok(()), |ifindex| self.maps.links.unset(&ifindex, doing));
-        let port = self.ports.get(&id).copied();
-        unlinked.and(port.map_or(Ok(()), |port| self.put_port(id, &port)))
+        let interface = self.interfaces.get(&id).copied();
+        unlinked.and(interface.map_or(Ok(()), |interface| self.put_interface(id, &interface)))
     }
 
     /// Removes the fast-path entries that a FIB update affects. Call this before applying the
@@ -291,9 +291,9 @@ impl FastPathFib {
                 }
             }
             // Disable the entry but keep its ifindex, which packets from the workers still need.
-            FibUpdate::PutPort { id, .. } | FibUpdate::RemovePort { id } => {
-                match self.ports.get(id) {
-                    Some(&port) => self.write_port(*id, &port, false),
+            FibUpdate::PutInterface { id, .. } | FibUpdate::RemoveInterface { id } => {
+                match self.interfaces.get(id) {
+                    Some(&interface) => self.write_interface(*id, &interface, false),
                     None => Ok(()),
                 }
             }
@@ -330,18 +330,18 @@ impl FastPathFib {
         let maps = &mut self.maps;
         match update {
             FibUpdate::PutNetwork { id, network } => self.put_network(*id, network),
-            FibUpdate::PutPort { id, port } => self.put_port(*id, port),
-            FibUpdate::RemovePort { id } => {
-                self.ports.remove(id);
-                maps.ports.unset(&id.0.into(), doing)
+            FibUpdate::PutInterface { id, interface } => self.put_interface(*id, interface),
+            FibUpdate::RemoveInterface { id } => {
+                self.interfaces.remove(id);
+                maps.interfaces.unset(&id.0.into(), doing)
             }
             FibUpdate::PutLocal {
                 network,
                 address,
-                port,
+                interface,
             } => {
                 let key = LocalAddressKey::new(*network, *address);
-                maps.locals.set(key, port.0.into(), doing)
+                maps.locals.set(key, interface.0.into(), doing)
             }
             FibUpdate::PutRemote {
                 network,
@@ -376,32 +376,41 @@ impl FastPathFib {
         self.maps.vnis.set(vni, value, doing)
     }
 
-    fn put_port(&mut self, id: PortId, port: &Port) -> Result<(), RouterError> {
-        self.ports.insert(id, *port);
-        self.write_port(id, port, true)
+    fn put_interface(
+        &mut self,
+        id: InterfaceId,
+        interface: &PodInterface,
+    ) -> Result<(), RouterError> {
+        self.interfaces.insert(id, *interface);
+        self.write_interface(id, interface, true)
     }
 
-    fn write_port(&mut self, id: PortId, port: &Port, enabled: bool) -> Result<(), RouterError> {
+    fn write_interface(
+        &mut self,
+        id: InterfaceId,
+        interface: &PodInterface,
+        enabled: bool,
+    ) -> Result<(), RouterError> {
         let linked = self.links.contains_key(&id);
-        let is_limited = port.limits.from_pod || port.limits.to_pod;
-        let value = keys::Port {
+        let is_limited = interface.limits.from_pod || interface.limits.to_pod;
+        let value = keys::PodInterface {
             // A port without an interface can neither send nor receive.
             ifindex: self.links.get(&id).copied().unwrap_or(0),
-            vni: self.vnis.get(&port.network).copied().unwrap_or(0),
-            network: port.network.0,
-            mtu: port.mtu,
-            mac: port.mac.0,
-            gateway_mac: port.gateway_mac.0,
+            vni: self.vnis.get(&interface.network).copied().unwrap_or(0),
+            network: interface.network.0,
+            mtu: interface.mtu,
+            mac: interface.mac.0,
+            gateway_mac: interface.gateway_mac.0,
             // The kernel or the workers forward a limited direction.
-            from: u8::from(enabled && linked && !port.limits.from_pod),
-            to: u8::from(enabled && linked && !port.limits.to_pod),
+            from: u8::from(enabled && linked && !interface.limits.from_pod),
+            to: u8::from(enabled && linked && !interface.limits.to_pod),
             by_veth: u8::from(self.by_veth.contains(&id)),
-            policed: u8::from(port.policy_enforced),
+            policed: u8::from(interface.policy_enforced),
             uses_workers: u16::from(enabled && !is_limited && self.with_sockets.contains(&id)),
-            has_ingress_limit: u16::from(port.limits.to_pod),
+            has_ingress_limit: u16::from(interface.limits.to_pod),
         };
         let doing = "cannot update a pod interface in the fast path";
-        self.maps.ports.set(id.0.into(), value, doing)
+        self.maps.interfaces.set(id.0.into(), value, doing)
     }
 
     /// Writes a next hop and its ECMP paths to the BPF maps. New paths are written first, then the
@@ -459,8 +468,11 @@ impl FastPathFib {
     ///
     /// # Errors
     /// Fails if the BPF map cannot be read.
-    pub fn port_counters(&self, port: PortId) -> Result<FastPathCounters, RouterError> {
-        let [rx, tx, upcall_full, _] = self.read_counters(port)?;
+    pub fn interface_counters(
+        &self,
+        interface: InterfaceId,
+    ) -> Result<FastPathCounters, RouterError> {
+        let [rx, tx, upcall_full, _] = self.read_counters(interface)?;
         Ok(FastPathCounters {
             rx_packets: rx.packets,
             rx_bytes: rx.bytes,
@@ -477,13 +489,13 @@ impl FastPathFib {
     /// # Errors
     /// Fails if the BPF map cannot be read.
     pub(crate) fn passed_to_kernel(&self) -> Result<(u64, u64), RouterError> {
-        let [.., passed] = self.read_counters(PortId::UNDERLAY)?;
+        let [.., passed] = self.read_counters(InterfaceId::UNDERLAY)?;
         Ok((passed.packets, passed.bytes))
     }
 
     /// Returns the IP packets and bytes that the kernel has taken from pods, or from hosts to pods.
     pub(crate) fn passed_from_pods(&self) -> Result<(u64, u64), RouterError> {
-        const ALL_PODS: PortId = PortId(1);
+        const ALL_PODS: InterfaceId = InterfaceId(1);
         let [.., passed] = self.read_counters(ALL_PODS)?;
         Ok((passed.packets, passed.bytes))
     }
@@ -491,10 +503,10 @@ impl FastPathFib {
     /// Returns an interface's counters in the order of `enum port_counter`, summed over all CPUs.
     fn read_counters(
         &self,
-        port: PortId,
-    ) -> Result<[BpfTrafficCounter; COUNTERS_PER_PORT], RouterError> {
+        interface: InterfaceId,
+    ) -> Result<[BpfTrafficCounter; COUNTERS_PER_INTERFACE], RouterError> {
         let doing = "cannot read the fast path's counters";
-        let per_cpu = self.counters.get(&u32::from(port.0), 0);
+        let per_cpu = self.counters.get(&u32::from(interface.0), 0);
         let per_cpu = per_cpu.map_err(|e| failed(doing)(format_error_chain(&e)))?;
         Ok(std::array::from_fn(|counter| BpfTrafficCounter {
             packets: per_cpu.iter().map(|it| it[counter].packets).sum(),
@@ -503,7 +515,7 @@ impl FastPathFib {
     }
 
     /// Returns the port IDs of all interfaces, including the underlay interface.
-    pub(super) fn ports(&self) -> impl Iterator<Item = PortId> {
-        std::iter::once(PortId::UNDERLAY).chain(self.ports.keys().copied())
+    pub(super) fn interfaces(&self) -> impl Iterator<Item = InterfaceId> {
+        std::iter::once(InterfaceId::UNDERLAY).chain(self.interfaces.keys().copied())
     }
 }

@@ -1,33 +1,43 @@
 //! Adds and removes a worker's ports, and sleeps until one of their sockets is readable.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::pool::FREE;
-use super::{PortQueues, WorkerIo};
+use super::{InterfaceQueues, WorkerIo};
 use crate::xsk::{LoanBudget, Xsk};
 
 impl WorkerIo {
-    pub(in crate::worker) fn add(&mut self, link: Box<PortQueues>) {
-        if self.quarantined.take_if(|it| *it == link.port).is_some() {
-            self.reclaim(link.port);
+    pub(in crate::worker) fn add(&mut self, link: Box<InterfaceQueues>) {
+        if self
+            .quarantined
+            .take_if(|it| *it == link.interface)
+            .is_some()
+        {
+            self.reclaim(link.interface);
         }
         // All sockets, including the new ones, are registered again before the next sleep.
         self.unwatch();
         let index = self.links.len();
-        if let Some(p) = self.link_indexes.get_mut(usize::from(link.port.0)) {
+        if let Some(p) = self.link_indexes.get_mut(usize::from(link.interface.0)) {
             *p = Some(index);
         }
         // Never reallocates, because there is capacity for every port.
         self.links.push(link);
     }
 
-    pub(in crate::worker) fn remove(&mut self, port: PortId) -> Option<Box<PortQueues>> {
-        let index = self.link_indexes.get_mut(usize::from(port.0))?.take()?;
+    pub(in crate::worker) fn remove(
+        &mut self,
+        interface: InterfaceId,
+    ) -> Option<Box<InterfaceQueues>> {
+        let index = self
+            .link_indexes
+            .get_mut(usize::from(interface.0))?
+            .take()?;
         let link = self.links.swap_remove(index);
         if link.queues.iter().any(|xsk| xsk.options().zero_copy) {
-            self.quarantined = Some(port);
+            self.quarantined = Some(interface);
         }
-        if let Some(moved) = self.links.get(index).map(|l| l.port)
+        if let Some(moved) = self.links.get(index).map(|l| l.interface)
             && let Some(p) = self.link_indexes.get_mut(usize::from(moved.0))
         {
             *p = Some(index);
@@ -38,21 +48,21 @@ impl WorkerIo {
     /// Returns the UMEM frames of a removed interface to the frame pool. The rings of a closed
     /// socket cannot be read, so the frames are found through the pool's record of each frame's
     /// owner.
-    pub(in crate::worker) fn reclaim(&mut self, port: PortId) {
+    pub(in crate::worker) fn reclaim(&mut self, interface: InterfaceId) {
         // The port was added again before this request. Its next removal reclaims the frames.
-        if self.link_index(port).is_some() {
+        if self.link_index(interface).is_some() {
             return;
         }
-        if let Some(counters) = self.counters(port) {
+        if let Some(counters) = self.counters(interface) {
             counters.receive_frames.set(0);
         }
         let depths = self.links.iter().flat_map(|link| &link.depths);
         self.loans = LoanBudget::new().without(depths);
-        if self.quarantined == Some(port) {
+        if self.quarantined == Some(interface) {
             return;
         }
         for (index, tag) in self.pool.owners.iter_mut().enumerate() {
-            if *tag == port.0 {
+            if *tag == interface.0 {
                 *tag = FREE;
                 self.pool.free.push(self.area.reclaimed(index));
             }
@@ -62,7 +72,7 @@ impl WorkerIo {
     /// Sleeps until a packet or wake-up arrives, or until the timeout.
     pub(in crate::worker) fn sleep(&mut self, timeout_ms: i32) {
         // A driver can run out of frames just after the last refill has checked for that.
-        let underlay = self.link_index(PortId::UNDERLAY);
+        let underlay = self.link_index(InterfaceId::UNDERLAY);
         if let Some(link) = underlay.and_then(|at| self.links.get_mut(at)) {
             link.queues.iter_mut().for_each(Xsk::wake_receiver);
         }
@@ -103,9 +113,9 @@ impl WorkerIo {
         let held: u64 = queues.map(|xsk| u64::from(xsk.frames_in_kernel())).sum();
         let counters = &self.shared.counters;
         for link in &self.links {
-            if let Some(port) = counters.ports.get(usize::from(link.port.0)) {
+            if let Some(interface) = counters.interfaces.get(usize::from(link.interface.0)) {
                 let frames = link.queues.iter().map(|xsk| u64::from(xsk.receiving()));
-                port.receive_frames.set(frames.sum());
+                interface.receive_frames.set(frames.sum());
             }
         }
         counters.ring_frames.set(held);

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::{ReceivedPacket, WorkerIo};
 use crate::memif::MemifSender;
@@ -10,24 +10,30 @@ use crate::xsk::UmemPacket;
 
 impl WorkerIo {
     pub(in crate::worker) fn add_memif(&mut self, sender: Box<MemifSender>) {
-        let port = sender.port.config.port;
-        if let Some(slot) = self.memif.get_mut(usize::from(port.0)) {
+        let interface = sender.interface.config.interface;
+        if let Some(slot) = self.memif.get_mut(usize::from(interface.0)) {
             *slot = Some(sender);
-            self.memif_ports.push(port);
+            self.memif_ports.push(interface);
         }
     }
 
-    pub(in crate::worker) fn remove_memif(&mut self, port: PortId) -> Option<Box<MemifSender>> {
-        self.memif_ports.retain(|it| *it != port);
-        self.memif.get_mut(usize::from(port.0))?.take()
+    pub(in crate::worker) fn remove_memif(
+        &mut self,
+        interface: InterfaceId,
+    ) -> Option<Box<MemifSender>> {
+        self.memif_ports.retain(|it| *it != interface);
+        self.memif.get_mut(usize::from(interface.0))?.take()
     }
 
-    pub(in crate::worker) fn memif_sender(&mut self, port: PortId) -> Option<&mut MemifSender> {
-        self.memif.get_mut(usize::from(port.0))?.as_deref_mut()
+    pub(in crate::worker) fn memif_sender(
+        &mut self,
+        interface: InterfaceId,
+    ) -> Option<&mut MemifSender> {
+        self.memif.get_mut(usize::from(interface.0))?.as_deref_mut()
     }
 
     /// Returns this worker's ring for a frame, if the frame goes straight to a client.
-    pub(in crate::worker) fn memif_ring(&self, to: PortId, frame: &[u8]) -> Option<u8> {
+    pub(in crate::worker) fn memif_ring(&self, to: InterfaceId, frame: &[u8]) -> Option<u8> {
         let sender = self.memif.get(usize::from(to.0))?.as_ref()?;
         let is_limited = *self.ingress_limits.get(usize::from(to.0))?;
         (sender.delegate.is_none() && sender.accepts(frame, is_limited))
@@ -45,7 +51,7 @@ impl WorkerIo {
     #[inline]
     pub(super) fn send_to_memif(
         &mut self,
-        to: PortId,
+        to: InterfaceId,
         mut received: ReceivedPacket,
     ) -> Option<ReceivedPacket> {
         let (Some(Some(sender)), Some(&is_limited)) = (
@@ -73,7 +79,7 @@ impl WorkerIo {
     }
 
     /// Copies a frame from the ordinary path, which has counted it as delivered, to the client.
-    pub(in crate::worker) fn deliver_ordinary(&mut self, to: PortId, packet: &mut UmemPacket) {
+    pub(in crate::worker) fn deliver_ordinary(&mut self, to: InterfaceId, packet: &mut UmemPacket) {
         let Some(Some(sender)) = self.memif.get_mut(usize::from(to.0)) else {
             return;
         };
@@ -81,13 +87,13 @@ impl WorkerIo {
             self.counters(to).inspect(|it| it.originated.add(1));
             self.count_drop(to, reason, packet);
         } else {
-            sender.port.tx_ordinary.fetch_add(1, Relaxed);
+            sender.interface.tx_ordinary.fetch_add(1, Relaxed);
         }
     }
 
     pub(super) fn flush_memif(&mut self) {
-        for port in &self.memif_ports {
-            if let Some(Some(sender)) = self.memif.get_mut(usize::from(port.0)) {
+        for interface in &self.memif_ports {
+            if let Some(Some(sender)) = self.memif.get_mut(usize::from(interface.0)) {
                 sender.flush();
             }
         }

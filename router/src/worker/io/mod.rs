@@ -11,13 +11,13 @@ mod send;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use viaduct_fib::{Fib, PortId};
+use viaduct_fib::{Fib, InterfaceId};
 
 use self::pool::FramePool;
 pub(crate) use self::private_umem::PrivateUmem;
 use super::handoff::Handoff;
 use super::{BATCH, WorkerShared};
-use crate::counters::PortCounters;
+use crate::counters::InterfaceCounters;
 use crate::forward::Admission;
 use crate::memif::MemifSender;
 use crate::tick::Tick;
@@ -26,8 +26,8 @@ use crate::xsk::{FillDepth, FrameArena, FrameId, LoanBudget, UmemPacket, Xsk};
 /// The AF_XDP sockets that one worker owns on one interface. The set can be empty if the interface
 /// has fewer queues than there are workers.
 #[derive(Debug)]
-pub(crate) struct PortQueues {
-    pub(crate) port: PortId,
+pub(crate) struct InterfaceQueues {
+    pub(crate) interface: InterfaceId,
     pub(crate) queues: Vec<Xsk>,
     /// For each queue, the controller that decides how many frames to keep in the queue's fill
     /// ring.
@@ -39,12 +39,12 @@ pub(crate) struct PortQueues {
     pub(crate) senders: usize,
 }
 
-impl PortQueues {
+impl InterfaceQueues {
     /// Creates the empty queue set for an interface that is attached at the tc hook, and therefore
     /// has no AF_XDP sockets of its own.
-    pub(crate) const fn via_upcall(port: PortId) -> Self {
+    pub(crate) const fn via_upcall(interface: InterfaceId) -> Self {
         Self {
-            port,
+            interface,
             queues: Vec::new(),
             depths: Vec::new(),
             private: Vec::new(),
@@ -71,7 +71,7 @@ pub(super) struct BatchSummary {
 #[derive(Debug)]
 pub(super) struct ReceivedPacket {
     pub(super) packet: UmemPacket,
-    pub(super) ingress: PortId,
+    pub(super) ingress: InterfaceId,
     /// The queue's index among this worker's queues on the receiving interface.
     pub(super) queue: usize,
     pub(super) admission: Option<Admission>,
@@ -85,13 +85,13 @@ pub(super) struct WorkerIo {
     /// A removed port that had zero-copy sockets. The driver releases a queue some time after its
     /// socket closes, and the NIC may write to the port's frames until then. They are reclaimed
     /// when the port is added again, because a new socket can bind only to a released queue.
-    quarantined: Option<PortId>,
-    links: Vec<Box<PortQueues>>,
+    quarantined: Option<InterfaceId>,
+    links: Vec<Box<InterfaceQueues>>,
     /// Maps a port ID to its index in `links`.
     link_indexes: Vec<Option<usize>>,
     /// The port ID that stands for the upcall veth, which carries packets between the tc programs
     /// and this worker. This ID is higher than the ID of any other interface.
-    upcall_port: PortId,
+    upcall_interface: InterfaceId,
     loans: LoanBudget,
     handoff: Handoff,
     /// Whether each pod has an ingress limit, by port ID. Its packets must then pass its veth's
@@ -110,7 +110,7 @@ pub(super) struct WorkerIo {
     pub(super) sends_followers: bool,
     /// The rings to the memif clients by port ID, the IDs in use, and a count of their packets.
     memif: Vec<Option<Box<MemifSender>>>,
-    memif_ports: Vec<PortId>,
+    memif_ports: Vec<InterfaceId>,
     memif_packets: u32,
 }
 
@@ -120,7 +120,7 @@ impl WorkerIo {
         mut area: FrameArena,
         free: Vec<FrameId>,
         ports: usize,
-        upcall_port: PortId,
+        upcall_interface: InterfaceId,
         handoff: Handoff,
     ) -> Self {
         shared.counters.frames.set(area.frames().into());
@@ -131,7 +131,7 @@ impl WorkerIo {
             quarantined: None,
             links: Vec::with_capacity(ports),
             link_indexes: vec![None; ports],
-            upcall_port,
+            upcall_interface,
             loans: LoanBudget::new(),
             handoff,
             ingress_limits: vec![false; ports],
@@ -154,8 +154,10 @@ impl WorkerIo {
     /// Reads from the FIB which of this worker's interfaces have an ingress limit.
     pub(super) fn load_limits(&mut self, table: &Fib) {
         for link in &self.links {
-            if let Some(is_limited) = self.ingress_limits.get_mut(usize::from(link.port.0)) {
-                *is_limited = table.port(link.port).is_some_and(|port| port.limits.to_pod);
+            if let Some(is_limited) = self.ingress_limits.get_mut(usize::from(link.interface.0)) {
+                *is_limited = table
+                    .interface(link.interface)
+                    .is_some_and(|interface| interface.limits.to_pod);
             }
         }
     }
@@ -175,8 +177,8 @@ impl WorkerIo {
     }
 
     /// Returns the port ID of the interface at index `link` in this worker's list of interfaces.
-    pub(super) fn port(&self, link: usize) -> Option<PortId> {
-        self.links.get(link).map(|l| l.port)
+    pub(super) fn interface(&self, link: usize) -> Option<InterfaceId> {
+        self.links.get(link).map(|l| l.interface)
     }
 
     pub(super) fn link_count(&self) -> usize {
@@ -186,32 +188,32 @@ impl WorkerIo {
     /// Returns whether the interface at index `link` in this worker's list is the upcall veth,
     /// which connects the tc programs to this worker.
     pub(super) fn is_upcall(&self, link: usize) -> bool {
-        self.port(link) == Some(self.upcall_port)
+        self.interface(link) == Some(self.upcall_interface)
     }
 
     /// Returns whether the interface at index `link` in this worker's list is the underlay
     /// interface.
     #[inline]
     pub(super) fn is_underlay(&self, link: usize) -> bool {
-        self.port(link) == Some(PortId::UNDERLAY)
+        self.interface(link) == Some(InterfaceId::UNDERLAY)
     }
 
     /// Returns the index in `self.links` of the AF_XDP queues that receive the packets of the
     /// interface `port`. These are either the interface's own queues, or the queues of the upcall
     /// veth, which connects the tc programs to this worker.
     #[inline]
-    pub(super) fn io_link_index(&self, port: PortId) -> Option<usize> {
-        let index = self.link_index(port)?;
+    pub(super) fn io_link_index(&self, interface: InterfaceId) -> Option<usize> {
+        let index = self.link_index(interface)?;
         if self.links.get(index).is_some_and(|link| link.senders == 0) {
-            return self.link_index(self.upcall_port);
+            return self.link_index(self.upcall_interface);
         }
         Some(index)
     }
 
     /// Returns the index of the interface `port` in `links`, this worker's list of interfaces.
-    pub(super) fn link_index(&self, port: PortId) -> Option<usize> {
+    pub(super) fn link_index(&self, interface: InterfaceId) -> Option<usize> {
         self.link_indexes
-            .get(usize::from(port.0))
+            .get(usize::from(interface.0))
             .copied()
             .flatten()
     }
@@ -220,7 +222,10 @@ impl WorkerIo {
         self.links.get(link).map_or(0, |l| l.queues.len())
     }
 
-    pub(super) fn counters(&self, port: PortId) -> Option<&PortCounters> {
-        self.shared.counters.ports.get(usize::from(port.0))
+    pub(super) fn counters(&self, interface: InterfaceId) -> Option<&InterfaceCounters> {
+        self.shared
+            .counters
+            .interfaces
+            .get(usize::from(interface.0))
     }
 }

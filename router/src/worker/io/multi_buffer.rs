@@ -6,7 +6,7 @@
 //! Multi-buffer packets need Linux 6.6 and copy mode: in zero-copy mode, the kernel can deliver
 //! part of a packet when the RX ring fills up.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::pool::FramePool;
 use crate::drop_reason::DropReason;
@@ -67,7 +67,7 @@ pub(super) fn scatter(
     xsk: &mut Xsk,
     area: &FrameArena,
     pool: &mut FramePool,
-    owner: PortId,
+    owner: InterfaceId,
     packet: &[u8],
 ) -> Result<(), DropReason> {
     let parts = packet.chunks(area.frame_size() as usize);

@@ -1,6 +1,6 @@
 //! Receives packets from a queue and refills its fill ring.
 
-use viaduct_fib::{Fib, PortId};
+use viaduct_fib::{Fib, InterfaceId};
 
 use super::private_umem::memory_of;
 use super::{BatchSummary, ReceivedPacket, WorkerIo, multi_buffer};
@@ -69,7 +69,7 @@ impl WorkerIo {
             let count = u32::try_from(count).unwrap_or(0);
             let private = link.private.get(queue).and_then(Option::as_ref);
             let area = private.map_or(&self.area, |it| &it.area);
-            xsk.prefetch(area, count, link.port == PortId::UNDERLAY);
+            xsk.prefetch(area, count, link.interface == InterfaceId::UNDERLAY);
         }
     }
 
@@ -87,8 +87,8 @@ impl WorkerIo {
         queue: usize,
         table: &Fib,
     ) -> Option<ReceivedPacket> {
-        let ingress = self.port(link)?;
-        if ingress == self.upcall_port {
+        let ingress = self.interface(link)?;
+        if ingress == self.upcall_interface {
             return self.receive_upcall(link, table);
         }
         let mut packet = self.take(link, queue)?;
@@ -113,7 +113,7 @@ impl WorkerIo {
             let source = self.edit(&mut packet, |frame| {
                 upcall::decode_source_port(frame.packet(), table)
             });
-            let (ingress, flags) = source.flatten().unwrap_or((self.upcall_port, 0));
+            let (ingress, flags) = source.flatten().unwrap_or((self.upcall_interface, 0));
             if admission != Some(Admission::Reinject) {
                 self.count_received(ingress, &packet);
             }
@@ -155,7 +155,7 @@ impl WorkerIo {
     }
 
     #[inline]
-    pub(in crate::worker) fn count_received(&self, ingress: PortId, packet: &UmemPacket) {
+    pub(in crate::worker) fn count_received(&self, ingress: InterfaceId, packet: &UmemPacket) {
         if let Some(counters) = self.counters(ingress) {
             counters.rx_packets.add(1);
             counters.rx_bytes.add(u64::from(packet.len));
@@ -205,7 +205,7 @@ impl WorkerIo {
                 self.shared.counters.short_fills.add(1);
                 break;
             };
-            pool.tag(&frame, link.port.0);
+            pool.tag(&frame, link.interface.0);
             xsk.fill(area, frame);
         }
         depth.record_refill(xsk.filled(), xsk.receiving(), loans);

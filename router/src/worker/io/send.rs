@@ -1,6 +1,6 @@
 //! Transmits packets, on this worker's TX rings or by hand-off to the worker of a memif client.
 
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 
 use super::private_umem::memory_of;
 use super::{ReceivedPacket, WorkerIo, multi_buffer};
@@ -40,7 +40,7 @@ impl WorkerIo {
 
     /// Sends a packet to the port `to`, or to its memif client.
     #[inline]
-    pub(in crate::worker) fn send(&mut self, to: PortId, received: ReceivedPacket) {
+    pub(in crate::worker) fn send(&mut self, to: InterfaceId, received: ReceivedPacket) {
         if let Some(received) = self.send_to_memif(to, received) {
             self.transmit(to, received);
         }
@@ -49,11 +49,11 @@ impl WorkerIo {
     /// Queues a packet on one of the port's TX rings. The ring is chosen by the index of the RX
     /// queue on which the packet arrived. Drops the packet if the ring is full.
     #[inline]
-    fn transmit(&mut self, to: PortId, received: ReceivedPacket) {
+    fn transmit(&mut self, to: InterfaceId, received: ReceivedPacket) {
         let queue = received.queue;
         let index = self.io_link_index(to);
         let link = index.and_then(|at| self.links.get_mut(at));
-        let owner = link.as_ref().map_or(to, |link| link.port);
+        let owner = link.as_ref().map_or(to, |link| link.interface);
         let xsk = link.and_then(|l| {
             let queue = queue.checked_rem(l.senders)?;
             Some((l.queues.get_mut(queue)?, l.private.get_mut(queue)))
@@ -68,7 +68,7 @@ impl WorkerIo {
         } = received;
         let len = packet.len;
         self.pool.tag(&packet.frame, owner.0);
-        if owner == self.upcall_port {
+        if owner == self.upcall_interface {
             let tagged = self.area.edit(&mut packet, |frame| {
                 upcall::encode_target_port(frame.packet(), to);
             });
@@ -111,9 +111,9 @@ impl WorkerIo {
     /// Returns a packet to the tc programs of its ingress interface, which count it. It follows
     /// all queued packets, and precedes all later ones.
     #[cold]
-    pub(in crate::worker) fn reinject(&mut self, ingress: PortId, mut packet: UmemPacket) {
+    pub(in crate::worker) fn reinject(&mut self, ingress: InterfaceId, mut packet: UmemPacket) {
         self.flush();
-        let (owner, area) = (self.upcall_port, &self.area);
+        let (owner, area) = (self.upcall_interface, &self.area);
         let link = self.link_index(owner).and_then(|at| self.links.get_mut(at));
         let descriptors = multi_buffer::descriptors(area, packet.len);
         let mut queued = None;
@@ -134,7 +134,7 @@ impl WorkerIo {
     }
 
     #[inline]
-    pub(super) fn count_sent(&self, to: PortId, len: u32) {
+    pub(super) fn count_sent(&self, to: InterfaceId, len: u32) {
         if let Some(c) = self.counters(to) {
             c.tx_packets.add(1);
             c.tx_bytes.add(u64::from(len));
@@ -143,7 +143,7 @@ impl WorkerIo {
 
     /// Passes a packet to another worker, which transmits the packet on the port `to` on behalf of
     /// this worker.
-    pub(super) fn hand_off(&mut self, via: usize, to: PortId, received: ReceivedPacket) {
+    pub(super) fn hand_off(&mut self, via: usize, to: InterfaceId, received: ReceivedPacket) {
         let ReceivedPacket {
             mut packet,
             ingress,
@@ -230,7 +230,7 @@ impl WorkerIo {
     #[inline]
     pub(in crate::worker) fn drop_packet(
         &mut self,
-        ingress: PortId,
+        ingress: InterfaceId,
         reason: DropReason,
         mut packet: UmemPacket,
     ) {
@@ -241,7 +241,7 @@ impl WorkerIo {
     /// Counts a drop and records a sample of the packet.
     pub(in crate::worker) fn count_drop(
         &self,
-        ingress: PortId,
+        ingress: InterfaceId,
         reason: DropReason,
         packet: &mut UmemPacket,
     ) {

@@ -56,7 +56,7 @@ pub(crate) fn check(data: &[u8]) -> bool {
             return false;
         }
         let tagged = match kind {
-            EntryKind::Port => json!({ "port": entry }),
+            EntryKind::Pod => json!({ "port": entry }),
             EntryKind::Route => json!({ "route": entry }),
         };
         if let Ok(entry) = serde_json::from_value::<ConfigEntry>(tagged) {

@@ -53,7 +53,7 @@ pub(crate) fn prefix_usage(state: &StateSnapshot, network: usize) -> Vec<PrefixU
 /// some IP family.
 pub(crate) fn capacity_error(state: &StateSnapshot, network: usize) -> Option<String> {
     let config = state.desired.config();
-    let max_pods = config.workers.max_ports;
+    let max_pods = config.workers.max_pods;
     if config.pods.len() >= max_pods {
         return Some(format!(
             "this node has {max_pods} pods, as many as `workers.max_pods` allows"

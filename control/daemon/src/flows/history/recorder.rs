@@ -102,7 +102,7 @@ impl Recorder {
                 EndKey::new(
                     ends[n].address,
                     pods[n].as_deref(),
-                    ends[n].owner.port.is_some(),
+                    ends[n].owner.interface.is_some(),
                 )
             }),
             protocol: flow.protocol(),
@@ -135,7 +135,7 @@ impl Recorder {
         let end = |n: usize| HistoryEnd {
             address: ends[n].address,
             pod: pods[n].clone(),
-            interface: ends[n].owner.port.as_deref().map(str::to_owned),
+            interface: ends[n].owner.interface.as_deref().map(str::to_owned),
             node: ends[n].owner.node.as_deref().map(str::to_owned),
             host: ends[n].is_host,
         };
@@ -186,7 +186,7 @@ fn set_verdict(
 /// Returns whether an unanswered flow is a failed attempt to connect.
 fn is_attempt(flow: &Flow, is_denied: bool) -> bool {
     // A remote pod's requests to this host are not counted here, but their replies are.
-    let has_local_pod = flow.ends().iter().any(|it| it.owner.port.is_some());
+    let has_local_pod = flow.ends().iter().any(|it| it.owner.interface.is_some());
     // Flows do not tell an ICMP error from an echo request.
     let has_ports = policy_port(flow.protocol(), 0).is_some();
     // Without a SYN, it may be a late segment of a closed connection.

@@ -36,7 +36,7 @@ impl PolicyPlanner {
         let Some(state) = plan.cluster.as_ref().filter(|_| config.policies) else {
             return;
         };
-        let refused = RefusedAddresses::new(config, &plan.merged.wanted.ports);
+        let refused = RefusedAddresses::new(config, &plan.merged.wanted.interfaces);
         let containers = LocalPodAddresses::new(desired, refused, &state.cluster);
         let former = (self.former).update(config, &state.cluster, &containers.addresses);
         let mut cluster = containers.apply_to(&state.cluster, &former);

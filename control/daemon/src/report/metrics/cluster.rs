@@ -115,26 +115,28 @@ pub(super) fn kubernetes(all: &mut Metrics, view: &ReportView<'_>, contact: Opti
 /// Adds the metrics of Services.
 pub(super) fn services(all: &mut Metrics, view: &ReportView<'_>) {
     if let Some(services) = &view.state.services {
-        let mut ports = BTreeMap::<&str, usize>::new();
+        let mut interfaces = BTreeMap::<&str, usize>::new();
         for service in services.values() {
-            let most = ports.entry(&service.name).or_default();
+            let most = interfaces.entry(&service.name).or_default();
             *most = (*most).max(service.backends.len());
         }
-        let names = ports.keys().map(|port| port.split(':').next());
+        let names = interfaces
+            .keys()
+            .map(|interface| interface.split(':').next());
         let names: BTreeSet<_> = names.collect();
         all.gauge("viaduct_services", "Services that this node load-balances.")
             .set([], names.len());
-        let answered = ports.values().filter(|it| **it > 0).count();
+        let answered = interfaces.values().filter(|it| **it > 0).count();
         let family = all.gauge(
             "viaduct_service_ports",
             "Service ports, by whether they have backends.",
         );
         family.set([("answered", "yes")], answered);
-        family.set([("answered", "no")], ports.len() - answered);
+        family.set([("answered", "no")], interfaces.len() - answered);
         all.gauge(
             "viaduct_service_backends",
             "Backends, summed over all Service ports.",
         )
-        .set([], ports.values().sum::<usize>());
+        .set([], interfaces.values().sum::<usize>());
     }
 }

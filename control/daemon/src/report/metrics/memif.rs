@@ -14,14 +14,14 @@ pub(super) fn interfaces(
     let (pods, interfaces) = (PodLookup::new(view.state), memif::interfaces(view));
     let per_pod = view.config().metrics.as_ref().is_some_and(|it| it.per_pod);
     let labelled = interfaces.iter().map(|it| {
-        let (namespace, pod) = match pods.by_port(it.port) {
+        let (namespace, pod) = match pods.by_interface(it.interface) {
             _ if !per_pod => ("", ""),
             Some(name) => (&*name.namespace, &*name.name),
-            None => ("", &*it.port.name),
+            None => ("", &*it.interface.name),
         };
         (
             [("namespace", namespace), ("pod", pod)],
-            &*it.port.name,
+            &*it.interface.name,
             &it.status,
         )
     });

@@ -39,7 +39,7 @@ pub(crate) fn metrics(
     let mut all = Metrics::default();
     node(&mut all, view);
     let sums = traffic::TrafficSums::from_view(view);
-    traffic::ports(&mut all, view, &sums, inputs.devices, counters);
+    traffic::interfaces(&mut all, view, &sums, inputs.devices, counters);
     traffic::drops(&mut all, view, &sums, inputs.rule_drops, counters);
     if view.config().metrics.as_ref().is_some_and(|it| it.per_pod) {
         traffic::pods(&mut all, view, counters);

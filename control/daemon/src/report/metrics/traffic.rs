@@ -1,10 +1,10 @@
 //! Metrics of forwarded and dropped packets, by datapath.
 
 use viaduct_api::drops::DropVerdict;
-use viaduct_fib::PortId;
+use viaduct_fib::InterfaceId;
 use viaduct_ir::RuleDrop;
-use viaduct_reconciler::{DropCounters, PortState};
-use viaduct_router::{DropReason, FastPathCounters, PortTotals};
+use viaduct_reconciler::{DropCounters, InterfaceState};
+use viaduct_router::{DropReason, FastPathCounters, InterfaceTotals};
 
 use super::ReportView;
 use crate::exposition::{MetricFamily, Metrics, MonotonicCounters};
@@ -13,7 +13,7 @@ use crate::process::procfs::NetDevCounters;
 use crate::report::conntrack::{self, CONNTRACK};
 use crate::report::datapath_health;
 use crate::report::drops::{
-    PolicyDenials, SEVERAL, TRUNK_FULL, bpf_drops, shaping_drops, socket_drops,
+    PolicyDenials, SEVERAL, UPCALL_FULL, bpf_drops, shaping_drops, socket_drops,
 };
 use crate::report::memif;
 
@@ -21,7 +21,7 @@ use crate::report::memif;
 /// label, a packet count and a byte count.
 type DirectionCounts = [(&'static str, u64, u64); 2];
 
-fn worker_counts(totals: &PortTotals) -> DirectionCounts {
+fn worker_counts(totals: &InterfaceTotals) -> DirectionCounts {
     [
         ("receive", totals.rx_packets, totals.rx_bytes),
         ("transmit", totals.tx_packets, totals.tx_bytes),
@@ -38,17 +38,17 @@ const fn fast_path_counts(counters: &FastPathCounters) -> DirectionCounts {
 /// The traffic counters of the userspace workers and of the eBPF fast path. Both datapaths have one
 /// total for the underlay interface and one total for all pods together.
 pub(super) struct TrafficSums {
-    underlay: (PortTotals, FastPathCounters),
-    pods: (PortTotals, FastPathCounters),
+    underlay: (InterfaceTotals, FastPathCounters),
+    pods: (InterfaceTotals, FastPathCounters),
 }
 
 impl TrafficSums {
     pub(super) fn from_view(view: &ReportView<'_>) -> Self {
         let router = view.router.lock();
-        let underlay = PortId::UNDERLAY;
+        let underlay = InterfaceId::UNDERLAY;
         Self {
             underlay: (
-                router.port_totals(underlay),
+                router.interface_totals(underlay),
                 router.fast_path_totals(underlay),
             ),
             pods: (router.pod_totals(), router.pod_fast_path_totals()),
@@ -56,7 +56,7 @@ impl TrafficSums {
     }
 }
 
-pub(super) fn ports(
+pub(super) fn interfaces(
     all: &mut Metrics,
     view: &ReportView<'_>,
     sums: &TrafficSums,
@@ -75,15 +75,24 @@ pub(super) fn ports(
     let left = router.left_to_kernel();
     let left_by_pods: [u64; 2] = router.left_to_kernel_by_pods().into();
     let health = router.workers.health();
-    let states = view.agent.ports.iter().map(|port| match port.state {
-        PortState::Up
-            if datapath_health::port_problem(&router, &health, PortId(port.id)).is_none() =>
-        {
-            "up"
-        }
-        PortState::Kernel { .. } => "kernel",
-        PortState::Up | PortState::Down { .. } => "down",
-    });
+    let states = view
+        .agent
+        .interfaces
+        .iter()
+        .map(|interface| match interface.state {
+            InterfaceState::Up
+                if datapath_health::interface_problem(
+                    &router,
+                    &health,
+                    InterfaceId(interface.id),
+                )
+                .is_none() =>
+            {
+                "up"
+            }
+            InterfaceState::Kernel { .. } => "kernel",
+            InterfaceState::Up | InterfaceState::Down { .. } => "down",
+        });
     let states: Vec<_> = states.collect();
     drop(router);
 
@@ -108,9 +117,13 @@ pub(super) fn ports(
     ];
     for (nth, (name, help)) in texts.into_iter().enumerate() {
         let family = all.counter(name, help);
-        for (port, tier, both) in &rows {
+        for (interface, tier, both) in &rows {
             for (direction, packets, bytes) in both {
-                let labels = [("direction", *direction), ("port", port), ("tier", tier)];
+                let labels = [
+                    ("direction", *direction),
+                    ("port", interface),
+                    ("tier", tier),
+                ];
                 family.set(labels, [*packets, *bytes][nth]);
             }
         }
@@ -176,9 +189,9 @@ pub(super) fn drops(
     let kept_out = sums.underlay.1.refused + sums.pods.1.refused;
     let router = view.router.lock();
     let outcomes = router.programs.outcomes();
-    let ports = view.agent.ports.iter();
-    let ports = ports.map(|port| (PortId(port.id), &*port.name));
-    let sockets = [(PortId::UNDERLAY, "")].into_iter().chain(ports);
+    let interfaces = view.agent.interfaces.iter();
+    let interfaces = interfaces.map(|interface| (InterfaceId(interface.id), &*interface.name));
+    let sockets = [(InterfaceId::UNDERLAY, "")].into_iter().chain(interfaces);
     let sockets: Vec<_> = sockets
         .map(|(id, name)| (name, router.socket_totals(id)))
         .collect();
@@ -189,7 +202,7 @@ pub(super) fn drops(
         "Dropped packets, by component and reason; viaduct drops explains the reasons.",
     );
     by_reason(family, Some("worker"), &totals.drops);
-    family.set([("by", "hook"), ("reason", TRUNK_FULL.0)], kept_out);
+    family.set([("by", "hook"), ("reason", UPCALL_FULL.0)], kept_out);
     let of_dsr = crate::report::dsr::dsr_drops(view.dsr_drops);
     for (reason, count, _) in bpf_drops(outcomes).into_iter().chain(of_dsr) {
         family.set([("by", "hook"), ("reason", reason)], count);
@@ -207,7 +220,7 @@ pub(super) fn drops(
     }
     for it in memif::interfaces(view) {
         let labels = [("by", "kernel"), ("reason", memif::TAP_FULL.0)];
-        counters.add(family, labels, (&it.port.name, it.status.tap_drops));
+        counters.add(family, labels, (&it.interface.name, it.status.tap_drops));
     }
     // The kernel's counters restart at zero with each new socket or qdisc.
     for (name, totals) in sockets {
@@ -270,27 +283,27 @@ pub(super) fn drops(
 pub(super) fn pods(all: &mut Metrics, view: &ReportView<'_>, counters: &mut MonotonicCounters) {
     let pods = PodLookup::new(view.state);
     let router = view.router.lock();
-    let ports = view.agent.ports.iter().map(|port| {
-        let id = PortId(port.id);
-        let (totals, hooks) = (router.port_totals(id), router.fast_path_totals(id));
+    let interfaces = view.agent.interfaces.iter().map(|interface| {
+        let id = InterfaceId(interface.id);
+        let (totals, fast_path) = (router.interface_totals(id), router.fast_path_totals(id));
         let sockets = router.socket_totals(id);
         // Each of these counters resets independently.
         let dropped = [
             ("workers", totals.drops.iter().map(|(_, count)| count).sum()),
             ("sockets", sockets.rx_dropped + sockets.rx_ring_full),
-            ("hooks", hooks.refused),
+            ("hooks", fast_path.refused),
         ];
         // A pod without a Kubernetes name is labelled with its port's name.
-        let name = pods.by_port(port);
-        let name = name.map_or(("", &*port.name), |it| (&*it.namespace, &*it.name));
+        let name = pods.by_interface(interface);
+        let name = name.map_or(("", &*interface.name), |it| (&*it.namespace, &*it.name));
         let tiers = [
-            ("hooks", fast_path_counts(&hooks)),
+            ("hooks", fast_path_counts(&fast_path)),
             ("workers", worker_counts(&totals)),
         ];
-        let source = format!("{} {}", port.id, router.retired.generation(id));
+        let source = format!("{} {}", interface.id, router.retired.generation(id));
         (name, source, tiers, dropped)
     });
-    let ports: Vec<_> = ports.collect();
+    let interfaces: Vec<_> = interfaces.collect();
     drop(router);
 
     let texts = [
@@ -305,7 +318,7 @@ pub(super) fn pods(all: &mut Metrics, view: &ReportView<'_>, counters: &mut Mono
     ];
     for (nth, (name, help)) in texts.into_iter().enumerate() {
         let family = all.counter(name, help);
-        for ((namespace, pod), source, tiers, _) in &ports {
+        for ((namespace, pod), source, tiers, _) in &interfaces {
             for (tier, both) in tiers {
                 for (direction, packets, bytes) in both {
                     let labels = [
@@ -324,7 +337,7 @@ pub(super) fn pods(all: &mut Metrics, view: &ReportView<'_>, counters: &mut Mono
         "Packets from the pod dropped by workers, or by the kernel or eBPF programs on the way to \
          them.",
     );
-    for ((namespace, pod), source, _, dropped) in &ports {
+    for ((namespace, pod), source, _, dropped) in &interfaces {
         let labels = [("namespace", *namespace), ("pod", pod)];
         for (by, packets) in dropped {
             counters.add(family, labels, (&format!("{source} {by}"), *packets));

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::{Value, from_value};
 use viaduct_api::datapaths::DatapathPackets;
 use viaduct_api::drops::{DropVerdict, Drops};
+use viaduct_api::interfaces::{Interface, InterfaceState, Interfaces, TrafficCounters};
 use viaduct_api::nodes::{Nodes, RemoteNode};
-use viaduct_api::ports::{Port, PortState, Ports, TrafficCounters};
 use viaduct_api::request::Request;
 use viaduct_api::status::{Status, Worker, WorkerState};
 use viaduct_process::escape;
@@ -23,7 +23,7 @@ pub struct AgentSnapshot {
     at: Instant,
     /// The reply to `status`.
     pub status: Status,
-    ports: Ports,
+    interfaces: Interfaces,
     drops: Drops,
     /// The reply to `nodes`.
     pub nodes: Nodes,
@@ -37,18 +37,18 @@ impl AgentSnapshot {
     pub fn take(exchange: impl Fn(&Request) -> anyhow::Result<Value>) -> anyhow::Result<Self> {
         Ok(Self::new(
             from_value(exchange(&Request::Status)?)?,
-            from_value(exchange(&Request::Ports)?)?,
+            from_value(exchange(&Request::Interfaces)?)?,
             from_value(exchange(&Request::Drops)?)?,
             from_value(exchange(&Request::Nodes)?)?,
         ))
     }
 
     /// Creates a snapshot from replies that have just been received.
-    pub fn new(status: Status, ports: Ports, drops: Drops, nodes: Nodes) -> Self {
+    pub fn new(status: Status, interfaces: Interfaces, drops: Drops, nodes: Nodes) -> Self {
         Self {
             at: Instant::now(),
             status,
-            ports,
+            interfaces,
             drops,
             nodes,
         }
@@ -99,7 +99,7 @@ pub struct PodRates {
     /// The name of the pod's interface on the host.
     pub interface: String,
     /// The state of the pod's interface.
-    pub state: PortState,
+    pub state: InterfaceState,
     /// The pod's rates.
     #[serde(flatten)]
     pub traffic: TrafficRates,
@@ -200,19 +200,24 @@ impl RateInterval {
 
     /// Returns an interface's rates on all datapaths together. `via_device` says that the fast path
     /// sends through the kernel's VXLAN device, so that the interface's total has those packets twice.
-    fn traffic(self, before: &Port, now: &Port, via_device: bool) -> TrafficRates {
+    fn traffic(self, before: &Interface, now: &Interface, via_device: bool) -> TrafficRates {
         let rate = |counter: fn(&TrafficCounters) -> u64, has_duplicates: bool| {
-            let fast_path = |port: &Port| counter(&port.fast_path.forwarded);
-            let without_kernel = |port: &Port| counter(&port.workers) + fast_path(port);
-            let total = |port: &Port| {
-                let duplicates = if has_duplicates { fast_path(port) } else { 0 };
-                counter(&port.total).saturating_sub(duplicates)
+            let fast_path = |interface: &Interface| counter(&interface.fast_path.forwarded);
+            let without_kernel =
+                |interface: &Interface| counter(&interface.workers) + fast_path(interface);
+            let total = |interface: &Interface| {
+                let duplicates = if has_duplicates {
+                    fast_path(interface)
+                } else {
+                    0
+                };
+                counter(&interface.total).saturating_sub(duplicates)
             };
             // The total can be the lower one, because a device counts a GSO packet as one.
             let at_least = self.rate(without_kernel(before), without_kernel(now));
             self.rate(total(before), total(now)).max(at_least)
         };
-        let drops = |port: &Port| port.drops + port.kernel_drops.unwrap_or(0);
+        let drops = |interface: &Interface| interface.drops + interface.kernel_drops.unwrap_or(0);
         TrafficRates {
             from: DirectionRate::new(
                 rate(|it| it.rx_packets, false),
@@ -238,7 +243,7 @@ impl NodeRates {
         let problems = status.problems.iter();
         let mut vteps = now.nodes.nodes.iter().filter_map(|it| it.address);
         let over_ipv6 = vteps.any(|it| it.is_ipv6());
-        let (underlay, pods) = ports(span, &before.ports, &now.ports, over_ipv6);
+        let (underlay, pods) = interfaces(span, &before.interfaces, &now.interfaces, over_ipv6);
         Self {
             node: escape::line(&status.node),
             version: escape::line(&status.version),
@@ -257,29 +262,29 @@ impl NodeRates {
 }
 
 /// Computes the rates of the underlay and of each pod. A new interface has zero rates.
-fn ports(
+fn interfaces(
     span: RateInterval,
-    before: &Ports,
-    now: &Ports,
+    before: &Interfaces,
+    now: &Interfaces,
     over_ipv6: bool,
 ) -> (TrafficRates, Vec<PodRates>) {
     // Match by name too, because another pod may have reused the ID.
-    let earlier = before.ports.iter().map(|it| ((it.id, &it.name), it));
+    let earlier = before.interfaces.iter().map(|it| ((it.id, &it.name), it));
     let earlier: HashMap<_, _> = earlier.collect();
     let mut underlay = TrafficRates::default();
     let mut pods = Vec::new();
-    for port in &now.ports {
-        let before = earlier.get(&(port.id, &port.name)).copied();
+    for endpoint in &now.interfaces {
+        let before = earlier.get(&(endpoint.id, &endpoint.name)).copied();
         // The VXLAN device computes the outer UDP checksum, which only IPv6 tunnels have.
-        let via_device = over_ipv6 && port.is_underlay();
-        let traffic = span.traffic(before.unwrap_or(port), port, via_device);
-        if port.is_underlay() {
+        let via_device = over_ipv6 && endpoint.is_underlay();
+        let traffic = span.traffic(before.unwrap_or(endpoint), endpoint, via_device);
+        if endpoint.is_underlay() {
             underlay = traffic;
-        } else if port.is_pod() {
+        } else if endpoint.is_pod() {
             pods.push(PodRates {
-                name: escape::line(port.pod.as_deref().unwrap_or(&port.name)),
-                interface: escape::line(port.interface.as_deref().unwrap_or_default()),
-                state: port.state,
+                name: escape::line(endpoint.pod.as_deref().unwrap_or(&endpoint.name)),
+                interface: escape::line(endpoint.interface.as_deref().unwrap_or_default()),
+                state: endpoint.state,
                 traffic,
             });
         }
@@ -321,12 +326,12 @@ fn workers(span: RateInterval, before: &[Worker], now: &[Worker]) -> Vec<WorkerR
 struct DropTotals {
     meaning: String,
     /// The number of dropped packets for each port (interface).
-    ports: BTreeMap<String, u64>,
+    interfaces: BTreeMap<String, u64>,
 }
 
 impl DropTotals {
     fn packets(&self) -> u64 {
-        self.ports.values().sum()
+        self.interfaces.values().sum()
     }
 }
 
@@ -342,7 +347,7 @@ fn dropped(reply: &Drops) -> BTreeMap<String, DropTotals> {
         let totals = all.entry(reason).or_default();
         totals.meaning = escape::line(&row.description);
         let name = escape::line(row.pod.as_deref().unwrap_or(&row.port));
-        *totals.ports.entry(name).or_default() += row.packets;
+        *totals.interfaces.entry(name).or_default() += row.packets;
     }
     all
 }
@@ -353,7 +358,7 @@ fn drops(span: RateInterval, before: &Drops, now: &Drops) -> Vec<DropRate> {
         let packets = it.packets();
         let earlier = before.get(&reason);
         let new = |(port, packets): &(String, u64)| {
-            let before = earlier.and_then(|it| it.ports.get(port));
+            let before = earlier.and_then(|it| it.interfaces.get(port));
             let before = before.copied().unwrap_or(0);
             (packets.saturating_sub(before), *packets)
         };
@@ -361,7 +366,12 @@ fn drops(span: RateInterval, before: &Drops, now: &Drops) -> Vec<DropRate> {
             description: it.meaning,
             rate: span.rate(earlier.map_or(0, DropTotals::packets), packets),
             packets,
-            top_interface: it.ports.into_iter().max_by_key(new).unwrap_or_default().0,
+            top_interface: it
+                .interfaces
+                .into_iter()
+                .max_by_key(new)
+                .unwrap_or_default()
+                .0,
             reason,
         }
     });

@@ -29,25 +29,25 @@ fn status_reply(n: u64) -> Status {
     }
 }
 
-fn ports_reply(n: u64) -> Ports {
-    let port = |id, name: &str| Port {
+fn interfaces_reply(n: u64) -> Interfaces {
+    let interface = |id, name: &str| Interface {
         id,
         name: name.into(),
-        ..Port::default()
+        ..Interface::default()
     };
-    let mut underlay = port(Some(0), "underlay");
+    let mut underlay = interface(Some(0), "underlay");
     underlay.workers.rx_packets = n;
     underlay.workers.rx_bytes = 100 * n;
     underlay.fast_path.forwarded.rx_packets = 2 * n;
-    let mut web = port(Some(1), "x");
+    let mut web = interface(Some(1), "x");
     web.pod = Some("shop/web".into());
     web.workers.tx_bytes = 1000 * n;
     web.drops = 3 * n;
     web.kernel_drops = Some(n);
-    let mut gone = port(None, "(gone)");
+    let mut gone = interface(None, "(gone)");
     gone.workers.rx_packets = 9 * n;
-    Ports {
-        ports: vec![underlay, web, gone],
+    Interfaces {
+        interfaces: vec![underlay, web, gone],
     }
 }
 
@@ -101,7 +101,7 @@ fn snapshot(at: Instant, n: u64) -> AgentSnapshot {
     AgentSnapshot {
         at,
         status: status_reply(n),
-        ports: ports_reply(n),
+        interfaces: interfaces_reply(n),
         drops: drops_reply(n),
         nodes: nodes_reply(),
     }
@@ -156,7 +156,7 @@ fn packets_through_the_vxlan_device_count_once() {
     for (vtep, by_device) in [("192.0.2.3", 5), ("fd00::3", 15)] {
         let mut now = snapshot(begin + Duration::from_secs(1), 0);
         now.nodes.nodes[0].address = vtep.parse().ok();
-        let underlay = &mut now.ports.ports[0];
+        let underlay = &mut now.interfaces.interfaces[0];
         underlay.fast_path.forwarded.tx_packets = 10;
         underlay.total.tx_packets = 10 + by_device;
         let rates = NodeRates::between(&snapshot(begin, 0), &now);

@@ -166,7 +166,7 @@ impl MemifKeys {
     /// Moves the keys out of the pods' entries.
     fn take(commands: &mut [CheckpointEntry]) -> Vec<Self> {
         let keys = commands.iter_mut().enumerate().filter_map(|(command, it)| {
-            let ConfigEntry::Port(pod) = &mut it.entry else {
+            let ConfigEntry::Pod(pod) = &mut it.entry else {
                 return None;
             };
             Some(Self {
@@ -180,7 +180,7 @@ impl MemifKeys {
 
     fn restore(self, commands: &mut [CheckpointEntry]) {
         let entry = commands.get_mut(self.command).map(|it| &mut it.entry);
-        if let Some(ConfigEntry::Port(pod)) = entry {
+        if let Some(ConfigEntry::Pod(pod)) = entry {
             (pod.memif_ports, pod.netns) = (self.ports, Some(self.netns));
         }
     }
@@ -234,7 +234,7 @@ impl CheckpointEntry {
         // A container outside a Kubernetes pod has the default namespace, which is not stored.
         pod.namespace = pod.namespace.filter(|_| container.pod.is_some());
         Self {
-            entry: ConfigEntry::Port(pod),
+            entry: ConfigEntry::Pod(pod),
             endpoint: network.is_some().then_some(endpoint),
             device,
             container: Some(container),
@@ -242,7 +242,7 @@ impl CheckpointEntry {
     }
 
     pub(crate) fn is_pod(&self) -> bool {
-        matches!(self.entry, ConfigEntry::Port(_))
+        matches!(self.entry, ConfigEntry::Pod(_))
     }
 }
 

@@ -20,7 +20,7 @@ fn sample_data() -> CheckpointData {
     };
     let commands = vec![
         CheckpointEntry {
-            entry: ConfigEntry::Port(pod),
+            entry: ConfigEntry::Pod(pod),
             endpoint: None,
             device: Some(device),
             container: None,
@@ -157,7 +157,7 @@ fn memif_keys_are_stored_outside_the_pods_entry() {
     fs::write(&checkpoint.path, text).expect("written");
     let (data, notice) = checkpoint.read(&here);
     assert_eq!(notice, None);
-    let ConfigEntry::Port(pod) = &data.commands[0].entry else {
+    let ConfigEntry::Pod(pod) = &data.commands[0].entry else {
         panic!("{data:?}");
     };
     assert_eq!(pod.memif_ports.as_deref(), Some("udp:2152"));

@@ -66,7 +66,7 @@ impl DesiredState {
     pub(crate) fn containers(&self) -> impl Iterator<Item = (&PodEntry, &ContainerRecord)> {
         self.commands.iter().filter_map(|command| match command {
             CheckpointEntry {
-                entry: ConfigEntry::Port(pod),
+                entry: ConfigEntry::Pod(pod),
                 container: Some(container),
                 ..
             } => Some((pod, container)),
@@ -83,11 +83,11 @@ impl DesiredState {
             pods.any(|pod| it.interface.as_ref() == Some(&pod.interface))
         };
         let added = self.commands.iter().filter(|it| match &it.entry {
-            ConfigEntry::Port(pod) => it.container.is_some() || !in_file(pod),
+            ConfigEntry::Pod(pod) => it.container.is_some() || !in_file(pod),
             ConfigEntry::Route(_) => false,
         });
         let room = match self.containers().next() {
-            Some(_) => self.file.workers.max_ports.saturating_sub(added.count()),
+            Some(_) => self.file.workers.max_pods.saturating_sub(added.count()),
             None => return,
         };
         self.config.pods.clear();

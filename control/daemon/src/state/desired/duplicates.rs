@@ -28,7 +28,7 @@ pub(super) fn is_same(file: &Config, one: &ConfigEntry, other: &ConfigEntry) -> 
 fn is_related(one: &ConfigEntry, other: &ConfigEntry) -> bool {
     let prefix = |entry: &ConfigEntry| entry.key()?.parse::<ipnet::IpNet>().ok();
     match (one, other) {
-        (ConfigEntry::Port(a), ConfigEntry::Port(b)) => a.interface == b.interface,
+        (ConfigEntry::Pod(a), ConfigEntry::Pod(b)) => a.interface == b.interface,
         (ConfigEntry::Route(_), ConfigEntry::Route(_)) => prefix(one) == prefix(other),
         _ => false,
     }
@@ -46,7 +46,7 @@ mod tests {
             name = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24', 'fd00:1::/64']\n\
             cluster_prefixes = ['10.244.0.0/16', 'fd00::/16']\n";
         let file = Config::parse(text, "test").expect("valid");
-        let port = json!({ "interface": "v", "addresses": ["10.244.1.2", "fd00:1::2"] });
+        let interface = json!({ "interface": "v", "addresses": ["10.244.1.2", "fd00:1::2"] });
         let route = json!({ "prefixes": ["fd00:2::/64"], "vtep": "192.0.2.2", "node": "b" });
         let entry = |kind: &str, keys: &Value| -> ConfigEntry {
             serde_json::from_value(json!({ kind: keys })).expect("an entry")
@@ -68,7 +68,7 @@ mod tests {
             ("route", "vtep", json!("192.0.2.3"), false),
             ("route", "node", json!("c"), false),
         ] {
-            let first = if kind == "port" { &port } else { &route };
+            let first = if kind == "port" { &interface } else { &route };
             let mut second = first.clone();
             second[key] = value;
             let (first, again) = (entry(kind, first), entry(kind, &second));

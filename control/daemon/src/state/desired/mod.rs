@@ -19,7 +19,9 @@ use viaduct_api::change::EntryKind;
 use viaduct_config::{Config, ConfigEntry};
 use viaduct_netlink::Kernel;
 use viaduct_reconciler::sources::{RejectedEntry, Source};
-use viaduct_reconciler::{InterfaceBinding, NetnsId, PortState, PortStatus, RouteOptions};
+use viaduct_reconciler::{
+    InterfaceBinding, InterfaceState, InterfaceStatus, NetnsId, RouteOptions,
+};
 
 use super::checkpoint::{
     Checkpoint, CheckpointData, CheckpointEntry, ReleasedAddress, StoredInterface,
@@ -52,7 +54,7 @@ pub(crate) struct DesiredState {
 /// Parses the keys of a `pod add` or `route add` command.
 pub(crate) fn parse_entry(kind: EntryKind, keys: Value) -> serde_json::Result<ConfigEntry> {
     match kind {
-        EntryKind::Port => serde_json::from_value(keys).map(ConfigEntry::Port),
+        EntryKind::Pod => serde_json::from_value(keys).map(ConfigEntry::Pod),
         EntryKind::Route => serde_json::from_value(keys).map(ConfigEntry::Route),
     }
 }
@@ -133,17 +135,19 @@ impl DesiredState {
     /// Binds each pod that was added before its interface existed, if `ports` shows that the
     /// interface has now appeared. Returns an updated copy of the desired state, or `None` if there
     /// are no new bindings.
-    pub(crate) async fn with_interfaces(&self, ports: &[PortStatus]) -> Option<Self> {
+    pub(crate) async fn with_interfaces(&self, interfaces: &[InterfaceStatus]) -> Option<Self> {
         let commands = self.commands.iter().enumerate();
         let mut new = Vec::new();
         for (index, command) in commands.filter(|(_, it)| it.is_pod() && it.device.is_none()) {
             let key = command.entry.key();
-            let up = |port: &&PortStatus| {
-                Some(&*port.name) == key && !matches!(port.state, PortState::Down { .. })
+            let up = |interface: &&InterfaceStatus| {
+                Some(&*interface.name) == key
+                    && !matches!(interface.state, InterfaceState::Down { .. })
             };
-            if let Some(port) = ports.iter().find(up) {
+            if let Some(interface) = interfaces.iter().find(up) {
                 let kernel = Kernel::open().ok()?;
-                let device = StoredInterface::lookup(&kernel, &port.interface, &self.netns).await;
+                let device =
+                    StoredInterface::lookup(&kernel, &interface.interface, &self.netns).await;
                 new.extend(device.map(|device| (index, device)));
             }
         }
@@ -205,7 +209,7 @@ impl DesiredState {
         else {
             return Ok(RepeatedAdd::No);
         };
-        if let (ConfigEntry::Port(pod), Some(bound)) = (entry, &stored.device) {
+        if let (ConfigEntry::Pod(pod), Some(bound)) = (entry, &stored.device) {
             let name = pod.interface.as_deref().unwrap_or_default();
             let current = StoredInterface::lookup(&Kernel::open()?, name, &self.netns).await;
             let id = |device: &StoredInterface| device.id_in(&self.netns);
@@ -221,7 +225,7 @@ impl DesiredState {
         let mut desired = self.clone();
         desired.config.add(&entry)?;
         let device = match &entry {
-            ConfigEntry::Port(pod) => {
+            ConfigEntry::Pod(pod) => {
                 let kernel = Kernel::open()?;
                 let name = pod.interface.as_deref().unwrap_or_default();
                 StoredInterface::lookup(&kernel, name, &desired.netns).await
@@ -243,14 +247,14 @@ impl DesiredState {
     pub(crate) fn without(&self, kind: EntryKind, key: &str) -> anyhow::Result<Self> {
         let mut desired = self.clone();
         let same = |c: &CheckpointEntry| {
-            c.is_pod() == (kind == EntryKind::Port) && c.entry.key() == Some(key)
+            c.is_pod() == (kind == EntryKind::Pod) && c.entry.key() == Some(key)
         };
         let Some(index) = desired.commands.iter().position(same) else {
             if kind == EntryKind::Route && desired.drop_inherited(key) {
                 return Ok(desired);
             }
             let in_file = match kind {
-                EntryKind::Port => self.file.pods.iter().any(|pod| pod.name == key),
+                EntryKind::Pod => self.file.pods.iter().any(|pod| pod.name == key),
                 EntryKind::Route => {
                     let mut prefixes = self.file.routes.iter().flat_map(|r| &r.prefixes);
                     prefixes.any(|prefix| prefix.to_string() == key)
@@ -308,7 +312,7 @@ impl DesiredState {
     fn refuse(&mut self, entry: &ConfigEntry, why: String) {
         let what = entry.key().unwrap_or_default().to_owned();
         let kind = match entry {
-            ConfigEntry::Port(_) => "port",
+            ConfigEntry::Pod(_) => "port",
             ConfigEntry::Route(_) => "route",
         };
         self.refused.push(RejectedEntry {

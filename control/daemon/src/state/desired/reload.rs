@@ -14,8 +14,11 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Option<&'static str> 
         ("[workers]", old.workers == new.workers),
         ("[af_xdp]", old.af_xdp == new.af_xdp),
         ("[memif]", old.memif == new.memif),
-        ("[ebpf]", old.hooks == new.hooks),
-        ("[kernel_fallback]", old.slow_path == new.slow_path),
+        ("[ebpf]", old.ebpf == new.ebpf),
+        (
+            "[kernel_fallback]",
+            old.kernel_fallback == new.kernel_fallback,
+        ),
         ("[encryption]", old.encryption == new.encryption),
         ("[gossip]", old.gossip == new.gossip),
         ("[dns]", old.dns == new.dns),

@@ -16,17 +16,20 @@ fn startup_applies_the_desired_state() {
     let fib = reader.load();
     let network = fib.network(NetworkId(0)).unwrap();
     assert_eq!(network.overlay_v4, Some([10, 42, 1, 0].into()));
-    let port = fib.port(PortId(1)).unwrap();
-    assert_eq!((port.mac, port.gateway_mac), (mac(0x10), mac(0xe0)));
-    assert_eq!(node.local("fd00:42:1::10"), Some(PortId(1)));
+    let interface = fib.interface(InterfaceId(1)).unwrap();
+    assert_eq!(
+        (interface.mac, interface.gateway_mac),
+        (mac(0x10), mac(0xe0))
+    );
+    assert_eq!(node.local("fd00:42:1::10"), Some(InterfaceId(1)));
     let remote: IpAddr = "fd00:42:2::5".parse().unwrap();
     assert_eq!(fib.remote(NetworkId(0), remote), Some(TunnelId(0)));
     assert_eq!(node.next_hop(), tunnel(0xe0, 0xb2));
 
     let status = node.reconciler.status().get();
     assert_eq!(status.epoch, fib.epoch());
-    assert_eq!(status.ports.len(), 2);
-    assert_eq!(status.ports[0].attached_index, Some(11));
+    assert_eq!(status.interfaces.len(), 2);
+    assert_eq!(status.interfaces[0].attached_index, Some(11));
     assert_eq!(status.routes.len(), 2);
     let resolved = RouteState::Resolved {
         next_hops: vec![crate::status::FirstHop {
@@ -43,10 +46,10 @@ fn startup_applies_the_desired_state() {
 }
 
 fn reason(status: &AgentStatus, pod: usize) -> String {
-    match &status.ports[pod].state {
-        PortState::Down { reason, .. } => reason.clone(),
-        PortState::Up => "up".into(),
-        PortState::Kernel { .. } => "kernel".into(),
+    match &status.interfaces[pod].state {
+        InterfaceState::Down { reason, .. } => reason.clone(),
+        InterfaceState::Up => "up".into(),
+        InterfaceState::Kernel { .. } => "kernel".into(),
     }
 }
 
@@ -69,7 +72,7 @@ fn failing_pod_does_not_block_others_at_startup() {
     assert_eq!(reason(&node.status(), 1), "up");
     log.fail(None);
     node.now = node.reconciler.next_due().unwrap();
-    node.see_port(&pod(11));
+    node.see_interface(&pod(11));
     assert_eq!(reason(&node.status(), 0), "up");
 }
 
@@ -82,7 +85,7 @@ fn startup_reports_missing_state_and_recovers() {
     let status = node.status();
     assert!(reason(&status, 0).contains("does not exist"));
     assert!(reason(&status, 1).contains("MAC is unknown"));
-    node.see_port(&pod(11));
+    node.see_interface(&pod(11));
     assert_eq!(reason(&node.status(), 0), "up");
 
     let mut missing = observed();
@@ -124,24 +127,24 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
     };
     let with = |binding| {
         let mut options = options();
-        options.ports[0].binding = binding;
+        options.interfaces[0].binding = binding;
         options
     };
-    let refused = |node: &mut ReconcilerFixture, seen: &ObservedPort| {
-        node.see_port(seen);
+    let refused = |node: &mut ReconcilerFixture, seen: &ObservedInterface| {
+        node.see_interface(seen);
         let why = reason(&node.status(), 0);
         assert!(
             why.contains("the name pod-a has moved to another interface"),
             "{why}"
         );
         let status = node.status();
-        let PortState::Down { mend, .. } = &status.ports[0].state else {
+        let InterfaceState::Down { mend, .. } = &status.interfaces[0].state else {
             panic!("it is up");
         };
         assert!(mend.contains("viaduct pod del a"), "{mend}");
-        assert_eq!(node.reconciler.ports.tracked_index(PortId(1)), 0);
+        assert_eq!(node.reconciler.interfaces.tracked_index(InterfaceId(1)), 0);
         assert_eq!(node.local("10.42.1.10"), None);
-        assert!(node.reconciler.ports.due(node.now).next().is_none());
+        assert!(node.reconciler.interfaces.due(node.now).next().is_none());
     };
     // The interface is either already known or seen for the first time.
     for binding in [known(11, 1), known(0, 1), InterfaceBinding::Interface(None)] {
@@ -152,7 +155,7 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
             CallLog::default(),
         );
         assert_eq!(reason(&node.status(), 0), "up");
-        node.see_port(&of(11, 2));
+        node.see_interface(&of(11, 2));
         assert_eq!(reason(&node.status(), 0), "up", "it may change its MAC");
         node.log.take();
         node.reconciler.link_removed(11, node.now);
@@ -161,15 +164,17 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
         refused(&mut node, &of(21, 3));
         // Repeating the same request does not reset the binding.
         let options = with(known(11, 1));
-        let (ports, routes) = (options.ports, options.routes);
+        let (interfaces, routes) = (options.interfaces, options.routes);
         node.reconciler
-            .reconfigure(ports, routes, node.now)
+            .reconfigure(interfaces, routes, node.now)
             .unwrap();
         refused(&mut node, &of(21, 3));
-        let bound = node.reconciler.current_options().ports[0].binding.clone();
+        let bound = node.reconciler.current_options().interfaces[0]
+            .binding
+            .clone();
         assert_eq!(bound, known(0, 2), "for the kernel's path");
         assert_eq!(node.log.take(), [""; 0]);
-        node.see_port(&of(21, 2));
+        node.see_interface(&of(21, 2));
         assert_eq!(reason(&node.status(), 0), "up", "made anew with its MAC");
         assert_eq!(node.log.take(), A_UP);
     }
@@ -183,11 +188,11 @@ fn a_bound_pod_is_not_given_to_another_interface_of_its_name() {
     );
     refused(&mut node, &of(21, 2));
     let options = with(InterfaceBinding::Name);
-    let (ports, routes) = (options.ports, options.routes);
+    let (interfaces, routes) = (options.interfaces, options.routes);
     node.reconciler
-        .reconfigure(ports, routes, node.now)
+        .reconfigure(interfaces, routes, node.now)
         .unwrap();
-    node.see_port(&of(21, 2));
+    node.see_interface(&of(21, 2));
     assert_eq!(reason(&node.status(), 0), "up");
 }
 
@@ -197,8 +202,8 @@ fn renamed_interface_is_tracked_by_ifindex() {
     let mut node = start();
     let mut renamed = pod(11);
     renamed.link.as_mut().unwrap().name = "ens-a".into();
-    assert_eq!(node.reconciler.ports.tracked_index(PortId(1)), 11);
-    node.see_port(&renamed);
+    assert_eq!(node.reconciler.interfaces.tracked_index(InterfaceId(1)), 11);
+    node.see_interface(&renamed);
     let mut underlay = underlay();
     underlay.link.as_mut().unwrap().name = "ens1".into();
     node.reconciler.observe_underlay(&underlay, node.now);
@@ -206,20 +211,20 @@ fn renamed_interface_is_tracked_by_ifindex() {
     let status = node.status();
     assert_eq!(status.underlay_problem, None);
     assert_eq!(status.underlay_interface, "ens1");
-    assert_eq!(status.ports[0].interface, "ens-a");
-    assert_eq!(status.ports[0].renamed_from.as_deref(), Some("pod-a"));
+    assert_eq!(status.interfaces[0].interface, "ens-a");
+    assert_eq!(status.interfaces[0].renamed_from.as_deref(), Some("pod-a"));
     let now = node.reconciler.current_options();
     assert_eq!(now.underlay.name, "ens1");
-    assert_eq!(now.ports[0].interface, "ens-a");
+    assert_eq!(now.interfaces[0].interface, "ens-a");
     drop(now);
-    assert!(node.reconciler.ports.macs().contains_key("ens-a"));
+    assert!(node.reconciler.interfaces.macs().contains_key("ens-a"));
 
     // After the interface is removed, the configured name applies again.
     node.reconciler.link_removed(11, node.now);
     node.reconciler.link_removed(UNDERLAY, node.now);
-    assert_eq!(node.reconciler.ports.tracked_index(PortId(1)), 0);
+    assert_eq!(node.reconciler.interfaces.tracked_index(InterfaceId(1)), 0);
     assert_eq!(node.reconciler.underlay.link().index(), 0);
-    assert_eq!(node.status().ports[0].interface, "pod-a");
+    assert_eq!(node.status().interfaces[0].interface, "pod-a");
 }
 
 #[test]
@@ -227,7 +232,7 @@ fn repeated_observations_change_nothing() {
     let mut node = start();
     let epoch = node.settle();
     for _ in 0..3 {
-        node.see_port(&pod(11));
+        node.see_interface(&pod(11));
         node.see_vtep(&vtep(NeighbourState::Valid, mac(0xb2)));
         node.reconciler.observe_underlay(&underlay(), node.now);
         assert_eq!(node.settle(), epoch);
@@ -238,18 +243,21 @@ fn repeated_observations_change_nothing() {
 #[test]
 fn pod_detaches_and_reattaches_with_its_interface() {
     let mut node = start();
-    node.see_port(&no_pod());
+    node.see_interface(&no_pod());
     node.settle();
     assert_eq!(node.log.take(), A_DOWN);
     assert_eq!(node.local("10.42.1.10"), None);
-    assert_eq!(node.local("10.42.1.11"), Some(PortId(2)));
-    assert!(matches!(node.port_state(), PortState::Down { .. }));
+    assert_eq!(node.local("10.42.1.11"), Some(InterfaceId(2)));
+    assert!(matches!(
+        node.interface_state(),
+        InterfaceState::Down { .. }
+    ));
 
-    node.see_port(&pod(21));
+    node.see_interface(&pod(21));
     node.settle();
     assert_eq!(node.log.take(), A_UP);
-    assert_eq!(node.local("10.42.1.10"), Some(PortId(1)));
-    assert_eq!(node.port_state(), PortState::Up);
+    assert_eq!(node.local("10.42.1.10"), Some(InterfaceId(1)));
+    assert_eq!(node.interface_state(), InterfaceState::Up);
 }
 
 /// A node with constant Service updates may never have all of its desired rules.
@@ -270,69 +278,69 @@ fn a_first_policy_waits_only_for_its_pods_rules() {
         (Some(&rules.table), true),
     ] {
         let changed = (node.reconciler).update_policies(&rules, RulesetState::Submitted, installed);
-        assert_eq!(changed.contains(&PortId(1)), is_enforced);
-        node.see_port(&pod(11));
+        assert_eq!(changed.contains(&InterfaceId(1)), is_enforced);
+        node.see_interface(&pod(11));
         node.settle();
-        let state = node.port_state();
-        assert_eq!(matches!(state, PortState::Kernel { .. }), is_enforced);
+        let state = node.interface_state();
+        assert_eq!(matches!(state, InterfaceState::Kernel { .. }), is_enforced);
     }
 }
 
 #[test]
 fn replaced_interface_is_reattached() {
     let mut node = start();
-    node.see_port(&pod(21));
+    node.see_interface(&pod(21));
     let both: Vec<&str> = A_DOWN.into_iter().chain(A_UP).collect();
     assert_eq!(node.log.take(), both);
     // The interface moves to another namespace and returns with the same ifindex.
     node.reconciler.link_removed(21, node.now);
     assert_eq!(node.log.take(), A_DOWN);
-    node.see_port(&pod(21));
+    node.see_interface(&pod(21));
     assert_eq!(node.log.take(), A_UP);
 }
 
 #[test]
 fn failed_attach_is_retried_with_backoff() {
     let mut node = start();
-    node.see_port(&no_pod());
+    node.see_interface(&no_pod());
     node.log.take();
     node.log.fail(Some("attach 1 21"));
-    node.see_port(&pod(21));
+    node.see_interface(&pod(21));
     assert_eq!(node.log.take(), ["attach 1 21"]);
     assert_eq!(node.local("10.42.1.10"), None);
     let mut waits = Vec::new();
     for _ in 0..3 {
         // A failed attempt causes events, which must not trigger the next attempt.
-        node.see_port(&pod(21));
+        node.see_interface(&pod(21));
         assert_eq!(node.log.take(), [""; 0]);
         let due = node.reconciler.next_due().unwrap();
         waits.push((due - node.now).as_millis());
         node.now = due;
         assert_eq!(
-            node.reconciler.ports.due(due).collect::<Vec<_>>(),
-            [PortId(1)]
+            node.reconciler.interfaces.due(due).collect::<Vec<_>>(),
+            [InterfaceId(1)]
         );
-        node.see_port(&pod(21));
+        node.see_interface(&pod(21));
         assert_eq!(node.log.take(), ["attach 1 21"]);
     }
     assert_eq!(waits, [16, 32, 64]);
     node.log.fail(None);
     node.now = node.reconciler.next_due().unwrap();
-    node.see_port(&pod(21));
+    node.see_interface(&pod(21));
     assert_eq!(node.log.take(), A_UP);
 }
 
 #[test]
 fn a_pod_whose_mac_comes_late_is_waited_for() {
     let mut node = start();
-    node.see_port(&no_pod());
+    node.see_interface(&no_pod());
     node.log.take();
     let mut early = pod(21);
     early.mac = None;
-    node.see_port(&early);
+    node.see_interface(&early);
     assert_eq!(node.log.take(), [""; 0]);
     node.now += 16 * MS;
-    node.see_port(&pod(21));
+    node.see_interface(&pod(21));
     assert_eq!(node.log.take(), A_UP);
 }
 
@@ -341,14 +349,20 @@ fn mac_change_updates_fib_and_datapath() {
     let mut node = start();
     let mut changed = pod(11);
     changed.mac = Some(mac(0x99));
-    node.see_port(&changed);
+    node.see_interface(&changed);
     node.settle();
-    let mac_now =
-        |node: &ReconcilerFixture| node.readers.reader().load().port(PortId(1)).unwrap().mac;
+    let mac_now = |node: &ReconcilerFixture| {
+        node.readers
+            .reader()
+            .load()
+            .interface(InterfaceId(1))
+            .unwrap()
+            .mac
+    };
     assert_eq!(mac_now(&node), mac(0x99));
     // The MAC is kept while it cannot be observed.
     changed.mac = None;
-    node.see_port(&changed);
+    node.see_interface(&changed);
     node.settle();
     assert_eq!(mac_now(&node), mac(0x99));
     assert_eq!(node.log.take(), ["mac 1 02:00:00:00:00:99"]);
@@ -368,8 +382,9 @@ fn shutdown_detaches_all_pods() {
         "detach 1",
     ];
     assert_eq!(node.log.take(), expected);
-    let down = |port: &crate::PortStatus| matches!(port.state, PortState::Down { .. });
-    assert!(status.get().ports.iter().all(down));
+    let down =
+        |interface: &crate::InterfaceStatus| matches!(interface.state, InterfaceState::Down { .. });
+    assert!(status.get().interfaces.iter().all(down));
 }
 
 #[test]
@@ -377,25 +392,31 @@ fn a_link_that_was_down_is_used_when_it_is_up() {
     let mut node = start();
     let mut down = pod(11);
     down.link.as_mut().unwrap().up = false;
-    node.see_port(&down);
+    node.see_interface(&down);
     assert_eq!(node.log.take(), A_DOWN);
     // Observing a down link does not build up a backoff.
     for _ in 0..10 {
         node.now += MS;
-        node.see_port(&down);
+        node.see_interface(&down);
     }
-    assert_eq!(node.reconciler.ports.due(node.now + 2_000 * MS).count(), 0);
-    node.see_port(&pod(11));
+    assert_eq!(
+        node.reconciler
+            .interfaces
+            .due(node.now + 2_000 * MS)
+            .count(),
+        0
+    );
+    node.see_interface(&pod(11));
     let up = ["attach 1 11", "admit 10.42.1.10", "admit fd00:42:1::10"];
     assert_eq!(node.log.take(), up);
 
     // The link going down also resets a backoff from another failure.
-    node.see_port(&down);
+    node.see_interface(&down);
     node.log.fail(Some("attach 1 11"));
-    node.see_port(&pod(11));
+    node.see_interface(&pod(11));
     node.log.take();
-    node.see_port(&down);
+    node.see_interface(&down);
     node.log.fail(None);
-    node.see_port(&pod(11));
+    node.see_interface(&pod(11));
     assert_eq!(node.log.take(), up);
 }

@@ -12,15 +12,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use viaduct_encap::{Tunnel, TunnelParams, Vni};
-use viaduct_fib::{FibPublisher, FibReaderFactory, NetworkId, NextHopState, PortId, TunnelId};
+use viaduct_fib::{FibPublisher, FibReaderFactory, InterfaceId, NetworkId, NextHopState, TunnelId};
 use viaduct_netlink::NeighbourState;
 
-use super::endpoint::Port;
+use super::endpoint::Endpoint;
 use super::routes::NeighbourProbe;
 use super::{InitialObservation, Reconciler};
-use crate::observe::{ObservedPort, ObservedUnderlay, ObservedVtep};
+use crate::observe::{ObservedInterface, ObservedUnderlay, ObservedVtep};
 use crate::options::AgentOptions;
-use crate::status::{AgentStatus, MtuSource, PortState, RouteState};
+use crate::status::{AgentStatus, InterfaceState, MtuSource, RouteState};
 use crate::testing::{
     CallLog, MockDataPlane, UNDERLAY, VTEP, link, mac, no_pod, on_underlay, options, path, pod,
     underlay, vtep,
@@ -58,7 +58,7 @@ fn observed() -> InitialObservation {
 fn start_with(
     options: AgentOptions,
     observed: &InitialObservation,
-    pods: &[ObservedPort; 2],
+    pods: &[ObservedInterface; 2],
     log: CallLog,
 ) -> ReconcilerFixture {
     let (publisher, readers) = FibPublisher::new();
@@ -75,8 +75,8 @@ fn start_with(
         log,
         now,
     };
-    for (id, pod) in (1..).map(PortId).zip(pods) {
-        node.reconciler.observe_port(id, pod, now);
+    for (id, pod) in (1..).map(InterfaceId).zip(pods) {
+        node.reconciler.observe_interface(id, pod, now);
     }
     node.settle();
     node
@@ -89,21 +89,21 @@ fn start_of(options: AgentOptions, observed: &InitialObservation) -> ReconcilerF
 fn start() -> ReconcilerFixture {
     let node = start_of(options(), &observed());
     assert_eq!(node.log.take(), UP);
-    settle_ports(node)
+    settle_interfaces(node)
 }
 
 /// Repeatedly advances the test clock and passes the pods' interface state to the reconciler, until
 /// no further check of a pod is scheduled.
-fn settle_ports(mut node: ReconcilerFixture) -> ReconcilerFixture {
+fn settle_interfaces(mut node: ReconcilerFixture) -> ReconcilerFixture {
     loop {
-        let due: Vec<PortId> = node.reconciler.ports.due(node.now).collect();
+        let due: Vec<InterfaceId> = node.reconciler.interfaces.due(node.now).collect();
         for id in due {
             let seen = [pod(11), pod(12)];
             let seen = &seen[usize::from(id.0) - 1];
-            node.reconciler.observe_port(id, seen, node.now);
+            node.reconciler.observe_interface(id, seen, node.now);
         }
-        let settled = |port: &Port| port.retry_at().is_none();
-        if node.reconciler.ports.values().all(settled) {
+        let settled = |interface: &Endpoint| interface.retry_at().is_none();
+        if node.reconciler.interfaces.values().all(settled) {
             return node;
         }
         node.now += 16 * MS;
@@ -122,13 +122,13 @@ impl ReconcilerFixture {
         reader.load().next_hop(TunnelId(0)).unwrap().state.clone()
     }
 
-    fn local(&self, address: &str) -> Option<PortId> {
+    fn local(&self, address: &str) -> Option<InterfaceId> {
         let address: IpAddr = address.parse().unwrap();
         self.readers.reader().load().local(NetworkId(0), address)
     }
 
-    fn port_state(&self) -> PortState {
-        self.reconciler.status().get().ports[0].state.clone()
+    fn interface_state(&self) -> InterfaceState {
+        self.reconciler.status().get().interfaces[0].state.clone()
     }
 
     fn status(&mut self) -> Arc<AgentStatus> {
@@ -136,8 +136,9 @@ impl ReconcilerFixture {
         self.reconciler.status().get()
     }
 
-    fn see_port(&mut self, observed: &ObservedPort) {
-        self.reconciler.observe_port(PortId(1), observed, self.now);
+    fn see_interface(&mut self, observed: &ObservedInterface) {
+        self.reconciler
+            .observe_interface(InterfaceId(1), observed, self.now);
     }
 
     /// Returns the reported state of the first route.

@@ -5,7 +5,7 @@ use viaduct_fib::{MAX_TUNNELS, Network};
 
 use super::*;
 use crate::error::AgentError;
-use crate::options::{PortOptions, RouteOptions};
+use crate::options::{InterfaceOptions, RouteOptions};
 
 /// The state that a rejected request must leave unchanged.
 #[derive(Debug, PartialEq)]
@@ -13,9 +13,9 @@ struct ReconcilerSnapshot {
     remotes: BTreeMap<(NetworkId, ipnet::IpNet), TunnelId>,
     next_hops: Vec<(TunnelId, viaduct_fib::NextHop)>,
     networks: Vec<(NetworkId, Network)>,
-    ports: Vec<PortId>,
+    interfaces: Vec<InterfaceId>,
     routes: Vec<RouteOptions>,
-    pods: Vec<PortOptions>,
+    pods: Vec<InterfaceOptions>,
     vteps: Vec<IpAddr>,
     listed: String,
 }
@@ -30,18 +30,20 @@ impl ReconcilerFixture {
             remotes: fib.remotes().map(|(n, p, t)| ((n, p), t)).collect(),
             next_hops: fib.next_hops().map(|(id, n)| (id, n.clone())).collect(),
             networks: fib.networks().map(|(id, &n)| (id, n)).collect(),
-            ports: reconciler.ports.ids().collect(),
+            interfaces: reconciler.interfaces.ids().collect(),
             routes: reconciler.options.routes.to_vec(),
-            pods: reconciler.options.ports.clone(),
+            pods: reconciler.options.interfaces.clone(),
             vteps: reconciler.route_index.vteps().collect(),
             listed: format!("{:?}", status.routes.iter().collect::<Vec<_>>()),
         }
     }
 
     fn set_routes(&mut self, routes: &[RouteOptions]) -> Result<Vec<IpAddr>, AgentError> {
-        let ports = self.reconciler.options.ports.clone();
+        let interfaces = self.reconciler.options.interfaces.clone();
         let now = self.now;
-        let changed = self.reconciler.reconfigure(ports, routes.to_vec(), now);
+        let changed = self
+            .reconciler
+            .reconfigure(interfaces, routes.to_vec(), now);
         changed.map(|(_, vteps)| vteps)
     }
 
@@ -87,7 +89,7 @@ fn a_refused_request_changes_nothing() {
         assert_eq!(node.snapshot(), before);
     }
     // Invalid pods leave the routes unchanged, and invalid routes leave the pods unchanged.
-    let mut doubled = options().ports;
+    let mut doubled = options().interfaces;
     doubled[1].endpoint.interface = doubled[0].interface.clone();
     let now = node.now;
     let routes = vec![route(9, &["10.42.9.0/24"])];

@@ -10,7 +10,7 @@ use viaduct_nftables::Field::{CtSaddr, Saddr};
 use viaduct_nftables::{Expr, Family, Field, Rule, Table};
 
 use super::named;
-use crate::options::{NetworkOptions, PortOptions};
+use crate::options::{InterfaceOptions, NetworkOptions};
 use crate::ruleset::node_sets::NodeSets;
 use crate::ruleset::of_family;
 
@@ -30,7 +30,7 @@ impl Clients {
         table: &mut Table,
         network: &NetworkOptions,
         nodes: &NodeSets,
-        pods: &[PortOptions],
+        pods: &[InterfaceOptions],
     ) -> Vec<Self> {
         let mut all = Vec::new();
         let granted: BTreeSet<_> = pods.iter().flat_map(|it| &it.granted_sources).collect();

@@ -74,12 +74,12 @@ fn subnets_grow_node_by_node() {
 #[test]
 fn mismatched_udp_port_or_vni_yields_no_route() {
     let mut other = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
-    let mut port = node("c", &["192.0.2.3"], &["10.244.3.0/24"]);
+    let mut interface = node("c", &["192.0.2.3"], &["10.244.3.0/24"]);
     part(&mut other).vni = 7;
-    part(&mut port).port = 4789;
+    part(&mut interface).port = 4789;
     let mut unrelated = node("d", &["192.0.2.4"], &["172.16.4.0/24"]);
     part(&mut unrelated).vni = 8;
-    let all = merged(&[other, port, unrelated]);
+    let all = merged(&[other, interface, unrelated]);
     assert_eq!(learned(&all), [""; 0]);
     assert_eq!(
         rejections(&all),

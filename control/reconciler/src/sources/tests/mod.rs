@@ -42,7 +42,7 @@ fn sources() -> Sources {
             v4: Some([192, 0, 2, 2].into()),
             v6: None,
         },
-        max_ports: 110,
+        max_pods: 110,
         file: StaticEntries {
             routes: vec![static_route("10.244.9.0/24", "192.0.2.9", 9, Some("fixed"))],
             ..StaticEntries::default()
@@ -136,7 +136,7 @@ fn checked(sources: &Sources, wanted: &MergedState) -> crate::AgentOptions {
     let mut options = testing::options();
     options.networks.clone_from(&sources.networks);
     options.underlay.addresses = sources.own;
-    options.ports.clone_from(&wanted.ports);
+    options.interfaces.clone_from(&wanted.interfaces);
     options.routes = Arc::new(wanted.routes.clone());
     assert_eq!(options.check(), Ok(()));
     options

@@ -25,20 +25,20 @@ fn a_node_of_the_file_may_announce_more() {
 #[test]
 fn entries_of_commands_are_refused_one_by_one() {
     let mut all = sources();
-    let port = testing::options().ports.remove(0);
-    let with = |name: &str, interface: &str, address: &str| PortOptions {
+    let endpoint = testing::options().interfaces.remove(0);
+    let with = |name: &str, interface: &str, address: &str| InterfaceOptions {
         endpoint: viaduct_config::Endpoint {
             name: name.to_owned(),
             interface: interface.to_owned(),
             addresses: vec![ip(address)],
             ..viaduct_config::Endpoint::default()
         },
-        ..port.clone()
+        ..endpoint.clone()
     };
     let mut far = with("far", "veth-far", "10.244.2.9");
     far.endpoint.network = 4;
-    all.file.ports = vec![with("web", "veth-web", "10.244.2.2")];
-    all.command.ports = vec![
+    all.file.interfaces = vec![with("web", "veth-web", "10.244.2.2")];
+    all.command.interfaces = vec![
         with("api", "veth-api", "10.244.2.3"),
         with("two", "veth-web", "10.244.2.4"),
         with("web", "veth-x", "10.244.2.5"),
@@ -75,7 +75,7 @@ fn entries_of_commands_are_refused_one_by_one() {
         ]
     );
     let wanted = &merged.0;
-    assert_eq!(wanted.ports.len(), 2);
+    assert_eq!(wanted.interfaces.len(), 2);
     assert_eq!(wanted.routes.len(), 2);
     assert_eq!(wanted.origins[1].source, Source::Command);
     let mend = merged.1[0].mend.as_deref();
@@ -87,9 +87,9 @@ fn entries_of_commands_are_refused_one_by_one() {
 #[test]
 fn local_pod_overrides_announcements() {
     let mut all = sources();
-    let mut port = testing::options().ports.remove(0);
-    port.endpoint.addresses = vec![ip("10.244.1.7")];
-    all.file.ports = vec![port];
+    let mut interface = testing::options().interfaces.remove(0);
+    interface.endpoint.addresses = vec![ip("10.244.1.7")];
+    all.file.interfaces = vec![interface];
     let mut a = node("a", &["192.0.2.1"], &["10.244.1.0/24", "10.244.1.7/32"]);
     let mut c = node("c", &["192.0.2.3"], &[]);
     let to = "c".to_owned();
@@ -110,13 +110,13 @@ fn local_pod_overrides_announcements() {
 #[test]
 fn a_moved_pod_has_its_address_unless_the_owner_withholds_it() {
     let mut all = sources();
-    let mut port = testing::options().ports.remove(0);
-    port.endpoint.addresses = vec![ip("10.244.1.7")];
-    port.endpoint.moved = true;
-    all.file.ports = vec![port];
+    let mut interface = testing::options().interfaces.remove(0);
+    interface.endpoint.addresses = vec![ip("10.244.1.7")];
+    interface.endpoint.moved = true;
+    all.file.interfaces = vec![interface];
     let has_address = |all: &Sources| {
         let (wanted, rejected) = merged_of(all);
-        let has_address = !wanted.ports[0].addresses.is_empty();
+        let has_address = !wanted.interfaces[0].addresses.is_empty();
         assert_eq!(rejected.is_empty(), has_address, "{rejected:?}");
         has_address
     };

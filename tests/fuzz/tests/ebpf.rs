@@ -142,7 +142,7 @@ fn fast_path_dnat_matches_kernel_or_hands_over() {
         },
     );
     let mut runner = TestRunner::deterministic();
-    let mut hooks = NatChecker::new();
+    let mut fast_path = NatChecker::new();
     let mut carried = 0;
     for n in 0..cases() / 4 {
         let packet = packet.new_tree(&mut runner).expect("a packet").current();
@@ -150,8 +150,8 @@ fn fast_path_dnat_matches_kernel_or_hands_over() {
         let did = loop {
             let began = Instant::now();
             // The fast path drops the NAT entry of a closed connection.
-            hooks.renew();
-            let did = hooks.forwards(&frame);
+            fast_path.renew();
+            let did = fast_path.forwards(&frame);
             // NAT entries expire within seconds, so a verdict after a stall proves nothing.
             if began.elapsed() < Duration::from_millis(500) {
                 break did;
@@ -162,30 +162,30 @@ fn fast_path_dnat_matches_kernel_or_hands_over() {
         // Corrupt only bytes after the EtherType, which determines how the rest is parsed.
         let place = ETHERNET + n % HEADERS.min(frame.len() - ETHERNET);
         frame[place] ^= (n / HEADERS).to_le_bytes()[0] | 1;
-        hooks.forwards(&frame);
+        fast_path.forwards(&frame);
     }
     assert!(carried > cases() / 20, "{carried}");
 }
 
-fn compare(hooks: &mut FastPathChecker, cases: usize) {
+fn compare(fast_path: &mut FastPathChecker, cases: usize) {
     let mut runner = TestRunner::deterministic();
     let mut carried = BTreeMap::new();
     for n in 0..cases {
         let input = shape().new_tree(&mut runner).expect("a shape").current();
         let input = input.input();
         let mut other = wire(&input);
-        let (plain, over_v6) = (hooks.check(&other).v4, hooks.check(&input).v6);
+        let (plain, over_v6) = (fast_path.check(&other).v4, fast_path.check(&input).v6);
         for (v6, tried) in [(false, plain), (true, over_v6)] {
-            if let TestRunVerdict::Forwarded(port, _) = tried {
-                *carried.entry((v6, input.ingress(), port)).or_insert(0) += 1;
+            if let TestRunVerdict::Forwarded(interface, _) = tried {
+                *carried.entry((v6, input.ingress(), interface)).or_insert(0) += 1;
             }
         }
         let tunnel = matches!(input.side, FrameOrigin::Tunnel(_));
         damage(&mut other.frame, n, tunnel);
-        hooks.check(&other);
+        fast_path.check(&other);
         let damaged = damaged().new_tree(&mut runner).expect("a frame").current();
-        hooks.check(&damaged);
-        hooks.check(&wire(&damaged));
+        fast_path.check(&damaged);
+        fast_path.check(&wire(&damaged));
     }
     // Five paths, each over IPv4 and IPv6: from the pod to the other node, to itself and to the
     // second pod, and from the other node to both pods.

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use viaduct_api::ports::{
-    Device, FastPathTraffic, Hook, Port, PortState, Ports, SocketCounters, TrafficCounters, XdpMode,
+use viaduct_api::interfaces::{
+    Device, FastPathTraffic, Hook, Interface, InterfaceState, Interfaces, SocketCounters,
+    TrafficCounters, XdpMode,
 };
-use viaduct_fib::PortId;
-use viaduct_reconciler::{PortState as AgentPortState, PortStatus};
+use viaduct_fib::InterfaceId;
+use viaduct_reconciler::{InterfaceState as AgentPortState, InterfaceStatus};
 use viaduct_router::{
-    AttachedInterface, DropReason, FastPathCounters, PortTotals, Router, WorkerHealth,
+    AttachedInterface, DropReason, FastPathCounters, InterfaceTotals, Router, WorkerHealth,
     XdpMode as RouterXdpMode,
 };
 
@@ -33,13 +34,15 @@ pub(super) fn device(attached: &AttachedInterface) -> Device {
 }
 
 /// Builds a pod's row for `viaduct interfaces`, filling in only the fields that the control plane knows.
-fn pod_port(status: &PortStatus) -> Port {
+fn pod_interface(status: &InterfaceStatus) -> Interface {
     let (state, reason, fix) = match status.state.clone() {
-        AgentPortState::Up => (PortState::Up, None, None),
-        AgentPortState::Kernel { reason } => (PortState::Kernel, Some(reason), None),
-        AgentPortState::Down { reason, mend: fix } => (PortState::Down, Some(reason), Some(fix)),
+        AgentPortState::Up => (InterfaceState::Up, None, None),
+        AgentPortState::Kernel { reason } => (InterfaceState::Kernel, Some(reason), None),
+        AgentPortState::Down { reason, mend: fix } => {
+            (InterfaceState::Down, Some(reason), Some(fix))
+        }
     };
-    Port {
+    Interface {
         id: Some(status.id),
         name: status.name.clone(),
         interface: Some(status.interface.clone()),
@@ -51,24 +54,29 @@ fn pod_port(status: &PortStatus) -> Port {
         addresses: Some(status.addresses.clone()),
         mac: status.mac.as_ref().map(ToString::to_string),
         attached_index: status.attached_index,
-        ..Port::default()
+        ..Interface::default()
     }
 }
 
 /// Completes `port`, which is the `viaduct interfaces` row for the interface `id`. Adds the datapath's
 /// health, the eBPF attachment and the traffic counters.
-fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port: Port) -> Port {
+fn with_datapath(
+    router: &Router,
+    health: &[WorkerHealth],
+    id: InterfaceId,
+    mut interface: Interface,
+) -> Interface {
     // A fully configured port is still down if one of its workers is unresponsive.
-    if port.state == PortState::Up
-        && let Some(problem) = datapath_health::port_problem(router, health, id)
+    if interface.state == InterfaceState::Up
+        && let Some(problem) = datapath_health::interface_problem(router, health, id)
     {
-        port.state = PortState::Down;
-        port.reason = Some(problem);
+        interface.state = InterfaceState::Down;
+        interface.reason = Some(problem);
     }
     let fast_path = router.fast_path_totals(id);
     let sockets = router.socket_totals(id);
-    let at_tap = port.memif.as_ref().map_or(0, |it| it.tap_drops);
-    Port {
+    let at_tap = interface.memif.as_ref().map_or(0, |it| it.tap_drops);
+    Interface {
         kernel_drops: Some(sockets.rx_dropped + sockets.rx_ring_full + fast_path.refused + at_tap),
         sockets: Some(SocketCounters {
             rx_dropped: sockets.rx_dropped,
@@ -77,14 +85,18 @@ fn with_datapath(router: &Router, health: &[WorkerHealth], id: PortId, mut port:
             invalid_descriptors: sockets.invalid_descriptors,
         }),
         device: router.attached(id).map(device),
-        ..with_counters(port, router.port_totals(id), fast_path)
+        ..with_counters(interface, router.interface_totals(id), fast_path)
     }
 }
 
 /// Adds the traffic counters of the userspace workers and of the eBPF fast path to `port`, which is
 /// a row of `viaduct interfaces`.
-fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) -> Port {
-    let PortTotals {
+fn with_counters(
+    interface: Interface,
+    totals: InterfaceTotals,
+    fast_path: FastPathCounters,
+) -> Interface {
+    let InterfaceTotals {
         rx_packets,
         rx_bytes,
         tx_packets,
@@ -95,7 +107,7 @@ fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) ->
         drops,
     } = totals;
     let sum = |of: &[(DropReason, u64)]| of.iter().map(|(_, n)| n).sum::<u64>();
-    Port {
+    Interface {
         workers: TrafficCounters {
             rx_packets,
             rx_bytes,
@@ -115,7 +127,7 @@ fn with_counters(port: Port, totals: PortTotals, fast_path: FastPathCounters) ->
         receive_frames,
         punts: sum(&punts),
         drops: sum(&drops),
-        ..port
+        ..interface
     }
 }
 
@@ -124,7 +136,7 @@ const fn add([packets, bytes]: [u64; 2], more: [u64; 2]) -> [u64; 2] {
 }
 
 /// Sums the counters of the workers and the fast path.
-const fn without_kernel(workers: &PortTotals, fast_path: FastPathCounters) -> NetDevCounters {
+const fn without_kernel(workers: &InterfaceTotals, fast_path: FastPathCounters) -> NetDevCounters {
     NetDevCounters {
         received: [
             workers.rx_packets + fast_path.rx_packets,
@@ -140,8 +152,8 @@ const fn without_kernel(workers: &PortTotals, fast_path: FastPathCounters) -> Ne
 /// Returns the total tunnel traffic of all datapaths. The traffic that the kernel forwards is read
 /// from the counters of the VXLAN `devices`.
 fn underlay_total(router: &Router, devices: &[(&str, NetDevCounters)]) -> NetDevCounters {
-    let id = PortId::UNDERLAY;
-    let mut total = without_kernel(&router.port_totals(id), router.fast_path_totals(id));
+    let id = InterfaceId::UNDERLAY;
+    let mut total = without_kernel(&router.interface_totals(id), router.fast_path_totals(id));
     let mut received = [0, 0];
     for (_, device) in devices {
         received = add(received, device.received);
@@ -155,8 +167,8 @@ fn underlay_total(router: &Router, devices: &[(&str, NetDevCounters)]) -> NetDev
 
 /// Returns a pod's total traffic on all datapaths. The packets that the kernel forwards appear only
 /// in the counters of the pod's `veth`.
-fn pod_total(router: &Router, id: PortId, veth: Option<&NetDevCounters>) -> NetDevCounters {
-    let own = without_kernel(&router.port_totals(id), router.fast_path_totals(id));
+fn pod_total(router: &Router, id: InterfaceId, veth: Option<&NetDevCounters>) -> NetDevCounters {
+    let own = without_kernel(&router.interface_totals(id), router.fast_path_totals(id));
     let Some(veth) = veth else { return own };
     let (mut received, mut sent) = (veth.received, add(veth.sent, router.bypassed_veth(id)));
     // Most memif packets bypass the veth. Both counts are then lower bounds.
@@ -176,57 +188,62 @@ const fn traffic(NetDevCounters { received, sent }: NetDevCounters) -> TrafficCo
     }
 }
 
-pub(crate) fn ports(view: &ReportView<'_>) -> Ports {
-    let fallback = view.agent.slow_path.as_ref();
+pub(crate) fn interfaces(view: &ReportView<'_>) -> Interfaces {
+    let fallback = view.agent.kernel_fallback.as_ref();
     let devices = fallback.map_or_else(Vec::new, |it| procfs::interface_counters(&it.devices));
-    let veths = view.agent.ports.iter().map(|it| it.interface.clone());
+    let veths = view.agent.interfaces.iter().map(|it| it.interface.clone());
     let veths: Vec<_> = veths.collect();
     let veths: HashMap<_, _> = procfs::interface_counters(&veths).into_iter().collect();
     let memifs = memif::interfaces(view).into_iter();
-    let mut memifs: HashMap<_, _> = memifs.map(|it| (it.port.id, it.status)).collect();
+    let mut memifs: HashMap<_, _> = memifs.map(|it| (it.interface.id, it.status)).collect();
     let router = view.router.lock();
     let problem = &view.agent.underlay_problem;
-    let underlay = Port {
-        id: Some(Port::UNDERLAY_ID),
+    let underlay = Interface {
+        id: Some(Interface::UNDERLAY_ID),
         name: "underlay".to_owned(),
         interface: Some(view.config().underlay.interface.clone()),
         state: match problem {
-            None => PortState::Up,
-            Some(_) => PortState::Down,
+            None => InterfaceState::Up,
+            Some(_) => InterfaceState::Down,
         },
         reason: problem.clone(),
         fix: view.agent.underlay_mend.clone(),
         total: traffic(underlay_total(&router, &devices)),
-        ..Port::default()
+        ..Interface::default()
     };
     let health = router.workers.health();
-    let mut ports = vec![with_datapath(&router, &health, PortId::UNDERLAY, underlay)];
+    let mut interfaces = vec![with_datapath(
+        &router,
+        &health,
+        InterfaceId::UNDERLAY,
+        underlay,
+    )];
     let pods = PodLookup::new(view.state);
-    for it in &view.agent.ports {
-        let pod = pods.by_port(it);
-        let (id, veth) = (PortId(it.id), veths.get(it.interface.as_str()));
-        let port = Port {
+    for it in &view.agent.interfaces {
+        let pod = pods.by_interface(it);
+        let (id, veth) = (InterfaceId(it.id), veths.get(it.interface.as_str()));
+        let endpoint = Interface {
             memif: memifs.remove(&it.id),
             pod: pod.map(ToString::to_string),
             labels: pod.and_then(|pod| pods.labels(pod)).cloned(),
             total: traffic(pod_total(&router, id, veth)),
-            ..pod_port(it)
+            ..pod_interface(it)
         };
-        ports.push(with_datapath(&router, &health, id, port));
+        interfaces.push(with_datapath(&router, &health, id, endpoint));
     }
     // One row sums all removed ports, so that the totals still cover every packet.
     let retired = router.retired.totals();
     let fast_path = router.retired.fast_path_totals();
-    if retired != PortTotals::default() || fast_path != FastPathCounters::default() {
-        let gone = Port {
+    if retired != InterfaceTotals::default() || fast_path != FastPathCounters::default() {
+        let gone = Interface {
             name: "(gone)".to_owned(),
-            state: PortState::Gone,
+            state: InterfaceState::Gone,
             total: traffic(without_kernel(&retired, fast_path)),
-            ..Port::default()
+            ..Interface::default()
         };
-        ports.push(with_counters(gone, retired, fast_path));
+        interfaces.push(with_counters(gone, retired, fast_path));
     }
-    Ports { ports }
+    Interfaces { interfaces }
 }
 
 #[cfg(test)]
@@ -237,7 +254,7 @@ mod tests {
 
     #[test]
     fn pod_state_serializes_to_flat_json() {
-        let status = PortStatus {
+        let status = InterfaceStatus {
             id: 1,
             name: "a".into(),
             interface: "pod-a".into(),
@@ -252,7 +269,7 @@ mod tests {
             },
             attached_index: None,
         };
-        let json = serde_json::to_value(pod_port(&status)).unwrap();
+        let json = serde_json::to_value(pod_interface(&status)).unwrap();
         assert_eq!(json["state"], "down");
         assert_eq!(json["reason"], "gone");
         assert_eq!(json["fix"], "wait");

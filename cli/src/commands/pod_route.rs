@@ -10,7 +10,7 @@ use crate::{client, output};
 
 #[derive(Subcommand)]
 #[expect(clippy::large_enum_variant, reason = "a process has one of them")]
-pub(super) enum PortCommand {
+pub(super) enum PodCommand {
     /// Add a pod, which persists across agent restarts; the flags match the keys of `[[pods]]`
     Add {
         #[command(flatten)]
@@ -87,7 +87,7 @@ fn label(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-impl PortCommand {
+impl PodCommand {
     pub(super) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Add { pod, agent } => {
@@ -95,12 +95,14 @@ impl PortCommand {
                 if !pod.labels.is_empty() {
                     entry["labels"] = pod.labels.into_iter().collect();
                 }
-                client::apply_change(Change::Add(EntryKind::Port, entry), &agent)
+                client::apply_change(Change::Add(EntryKind::Pod, entry), &agent)
             }
             Self::Del { name, agent } => {
-                client::apply_change(Change::Remove(EntryKind::Port, name), &agent)
+                client::apply_change(Change::Remove(EntryKind::Pod, name), &agent)
             }
-            Self::List(agent) => client::show(&Request::Ports, &agent, output::ports_text),
+            Self::List(agent) => {
+                client::show(&Request::Interfaces, &agent, output::interfaces_text)
+            }
         }
     }
 }

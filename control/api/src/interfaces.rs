@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize, Serializer};
 /// The reply to `ports`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Ports {
+pub struct Interfaces {
     /// One row for the underlay interface, followed by one for each pod interface. If interfaces
-    /// that have been removed had any traffic, a final row with the state [`PortState::Gone`] holds
+    /// that have been removed had any traffic, a final row with the state [`InterfaceState::Gone`] holds
     /// the sum of their counters.
-    #[serde(rename = "interfaces", serialize_with = "with_nulls")]
-    pub ports: Vec<Port>,
+    #[serde(serialize_with = "with_nulls")]
+    pub interfaces: Vec<Interface>,
 }
 
 /// One row of `viaduct interfaces`. It describes the underlay interface or a pod interface, or holds the
 /// summed counters of all interfaces that have been removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Port {
+pub struct Interface {
     /// The ID by which the datapath identifies the interface. It is [`Self::UNDERLAY_ID`] for the
     /// underlay interface, and `None` in the row that sums the counters of removed interfaces.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,7 +38,7 @@ pub struct Port {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub renamed_from: Option<String>,
     /// Whether the datapath forwards the interface's packets.
-    pub state: PortState,
+    pub state: InterfaceState,
     /// The reason why the state is `down` or `kernel`. `None` in other states.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -95,7 +95,7 @@ pub struct Port {
     pub sockets: Option<SocketCounters>,
 }
 
-impl Port {
+impl Interface {
     /// The `id` of the underlay interface.
     pub const UNDERLAY_ID: u16 = 0;
 
@@ -128,26 +128,26 @@ impl Port {
     }
 }
 
-/// Serializes a list of interfaces. Each interface's [null fields](Port::nulls) are written as
+/// Serializes a list of interfaces. Each interface's [null fields](Interface::nulls) are written as
 /// explicit `null` values instead of being omitted.
-fn with_nulls<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::Error> {
+fn with_nulls<S: Serializer>(interfaces: &[Interface], serializer: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct Row<'a> {
         #[serde(flatten)]
-        port: &'a Port,
+        interface: &'a Interface,
         #[serde(flatten)]
         nulls: BTreeMap<&'static str, Option<()>>,
     }
-    serializer.collect_seq(ports.iter().map(|port| Row {
-        port,
-        nulls: port.nulls(),
+    serializer.collect_seq(interfaces.iter().map(|interface| Row {
+        interface,
+        nulls: interface.nulls(),
     }))
 }
 
 /// Whether the datapath forwards an interface's packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PortState {
+pub enum InterfaceState {
     /// The datapath is attached and forwards the packets.
     Up,
     /// A network policy selects the pod, so only the fast path and the kernel forward its packets.
@@ -162,7 +162,7 @@ pub enum PortState {
     Unknown,
 }
 
-impl PortState {
+impl InterfaceState {
     /// Returns the state's name, as in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -175,7 +175,7 @@ impl PortState {
     }
 }
 
-impl fmt::Display for PortState {
+impl fmt::Display for InterfaceState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
@@ -327,16 +327,18 @@ mod tests {
             (Some(1), &pod_nulls[..]),
             (None, &[][..]),
         ] {
-            let port = Port {
+            let interface = Interface {
                 id,
-                ..Port::default()
+                ..Interface::default()
             };
-            let reply = Ports { ports: vec![port] };
+            let reply = Interfaces {
+                interfaces: vec![interface],
+            };
             let json = serde_json::to_value(&reply).unwrap();
             let row = json["interfaces"][0].as_object().unwrap();
             let nulls: Vec<_> = row.keys().filter(|key| row[*key].is_null()).collect();
             assert_eq!(nulls, expected, "{id:?}");
-            assert_eq!(serde_json::from_value::<Ports>(json).unwrap(), reply);
+            assert_eq!(serde_json::from_value::<Interfaces>(json).unwrap(), reply);
         }
     }
 }

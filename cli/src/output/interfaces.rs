@@ -1,6 +1,6 @@
 //! Renders `viaduct interfaces`.
 
-use viaduct_api::ports::{Hook, Memif, Port, PortState, Ports};
+use viaduct_api::interfaces::{Hook, Interface, InterfaceState, Interfaces, Memif};
 
 use super::table::{Cell, cell, fixes_text, lines, optional, table};
 
@@ -13,9 +13,9 @@ pub(super) fn pod_cell(pod: Option<&str>, port: &str) -> Cell {
 
 /// Returns an interface's state. JSON calls every pod under a policy `kernel`, even if workers
 /// forward for it.
-fn state(port: &Port) -> &'static str {
-    match (port.state, &port.device) {
-        (PortState::Kernel, Some(device)) if device.hook == Hook::Xdp => "isolated",
+fn state(interface: &Interface) -> &'static str {
+    match (interface.state, &interface.device) {
+        (InterfaceState::Kernel, Some(device)) if device.hook == Hook::Xdp => "isolated",
         (state, _) => state.as_str(),
     }
 }
@@ -31,8 +31,8 @@ fn memif_state(memif: &Memif) -> String {
 }
 
 /// Renders the table of memif interfaces, if there are any.
-fn memif_text(reply: &Ports) -> String {
-    let rows: Vec<(&str, &Memif)> = (reply.ports.iter())
+fn memif_text(reply: &Interfaces) -> String {
+    let rows: Vec<(&str, &Memif)> = (reply.interfaces.iter())
         .filter_map(|it| Some((it.name.as_str(), it.memif.as_ref()?)))
         .collect();
     if rows.is_empty() {
@@ -53,9 +53,9 @@ fn memif_text(reply: &Ports) -> String {
     format!("\n{text}")
 }
 
-pub(crate) fn ports_text(reply: &Ports) -> String {
+pub(crate) fn interfaces_text(reply: &Interfaces) -> String {
     let ports = table(
-        &reply.ports,
+        &reply.interfaces,
         &[
             ("NAME", |it| cell(&it.name)),
             ("POD", |it| pod_cell(it.pod.as_deref(), &it.name)),
@@ -72,5 +72,7 @@ pub(crate) fn ports_text(reply: &Ports) -> String {
             ("REASON", |it| optional(it.reason.as_ref())),
         ],
     );
-    ports + &memif_text(reply) + &fixes_text(reply.ports.iter().filter_map(|it| it.fix.as_deref()))
+    ports
+        + &memif_text(reply)
+        + &fixes_text(reply.interfaces.iter().filter_map(|it| it.fix.as_deref()))
 }

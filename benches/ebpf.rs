@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use lane::{Case, scattered, updates};
 use viaduct_encap::{MacAddr, Vni};
-use viaduct_fib::{FibUpdate, PortId};
+use viaduct_fib::{FibUpdate, InterfaceId};
 use viaduct_router::{BpfTestRunner, ClusterPrefix, ObservabilityLevel, TestProgram};
 
 /// A debug build only checks that the benchmark works.
@@ -36,15 +36,15 @@ const LOOPBACK_IFINDEX: u32 = 1;
 fn load_programs(routes: u32, observability: ObservabilityLevel) -> BpfTestRunner {
     let mut trial = BpfTestRunner::load(false, observability)
         .expect("run it as root: the kernel has to take the programs");
-    let settled = &mut trial.fast_path;
-    settled
+    let fast_path = &mut trial.fast_path;
+    fast_path
         .set_underlay(UNDERLAY_IFINDEX, MacAddr([2, 0, 0, 0, 0, 1]))
         .expect("written");
-    settled
-        .set_link(PortId(1), LOOPBACK_IFINDEX)
+    fast_path
+        .set_link(InterfaceId(1), LOOPBACK_IFINDEX)
         .expect("written");
     for update in updates(routes) {
-        settled.apply(&update).expect("written");
+        fast_path.apply(&update).expect("written");
     }
     let own = (IpAddr::from([192, 0, 2, 1]), 8472);
     trial.set_vteps([own].into_iter()).expect("written");
@@ -142,8 +142,8 @@ fn bench_policy() {
     let [mut open, mut policed] =
         [(); 2].map(|()| load_programs(ROUTES[0], ObservabilityLevel::Packets));
     for mut update in updates(ROUTES[0]) {
-        if let FibUpdate::PutPort { port, .. } = &mut update {
-            port.policy_enforced = true;
+        if let FibUpdate::PutInterface { interface, .. } = &mut update {
+            interface.policy_enforced = true;
             policed.fast_path.apply(&update).expect("written");
         }
     }
