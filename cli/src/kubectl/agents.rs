@@ -157,7 +157,7 @@ impl ClusterAgents {
         let results = self.agents.iter().map(|agent| {
             let names = &names;
             async move {
-                let reply = self.query_with_fallback(agent, query.commands, args).await;
+                let reply = self.query(agent, &[&[query.command], args].concat()).await;
                 let summary = reply.and_then(|reply| {
                     (query.summarize)(&agent.node, reply, names)
                         .map_err(|error| KubectlError::undecodable(&error))
@@ -178,25 +178,6 @@ impl ClusterAgents {
             }
         }
         (query.merge)(summaries).with_unresponsive(unresponsive)
-    }
-
-    /// Runs the subcommands in `commands` on one agent, in order, and returns the last result. The
-    /// next subcommand is tried only if the agent rejected the previous one.
-    async fn query_with_fallback(
-        &self,
-        agent: &AgentPod,
-        commands: &[&str],
-        args: &[&str],
-    ) -> Result<Value, KubectlError> {
-        let mut reply = Err(KubectlError::failed("it was not queried"));
-        for command in commands {
-            let command = [&[*command][..], args].concat();
-            reply = self.query(agent, &command).await;
-            if !matches!(&reply, Err(failure) if failure.reason == KubectlErrorKind::Refused) {
-                break;
-            }
-        }
-        reply
     }
 }
 

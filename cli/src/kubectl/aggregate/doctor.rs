@@ -9,7 +9,7 @@ use crate::kubectl::report::{ClusterDiagnosis, ClusterReport, FailedPath, NodeHe
 use crate::kubectl::verbatim::Verbatim;
 
 pub(crate) const DOCTOR: ClusterQuery<Reply, ClusterDiagnosis> = ClusterQuery {
-    commands: &["doctor"],
+    command: "doctor",
     summarize: |_, reply, _| serde_json::from_value(reply),
     merge,
 };

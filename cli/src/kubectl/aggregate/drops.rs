@@ -11,7 +11,7 @@ use crate::kubectl::report::{ClusterDrops, ClusterReport, DropTotal};
 use crate::kubectl::verbatim::Verbatim;
 
 pub(crate) const DROPS: ClusterQuery<Reply, ClusterDrops> = ClusterQuery {
-    commands: &["drops"],
+    command: "drops",
     summarize: |_, reply, _| serde_json::from_value(reply),
     merge,
 };

@@ -9,7 +9,7 @@ use crate::kubectl::report::{ClusterFlows, ClusterReport, NodeFlow};
 use crate::kubectl::verbatim::Verbatim;
 
 pub(crate) const FLOWS: ClusterQuery<Reply, ClusterFlows> = ClusterQuery {
-    commands: &["flows"],
+    command: "flows",
     summarize: |_, reply, _| decode(reply),
     merge,
 };

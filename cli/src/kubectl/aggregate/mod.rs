@@ -28,9 +28,8 @@ type PerNode<S> = Vec<(String, S)>;
 /// A command to run on every node. Each reply is reduced to a summary `S`, and the summaries are
 /// merged into an `M`.
 pub(crate) struct ClusterQuery<S, M> {
-    /// The subcommand to run, followed by alternative subcommands to try on nodes that reject the
-    /// first one.
-    pub(super) commands: &'static [&'static str],
+    /// The subcommand to run.
+    pub(super) command: &'static str,
     /// Decodes the reply of the named node, and reduces it to a summary. The last argument holds
     /// the names of all nodes. Summarizing saves memory in clusters with thousands of nodes.
     pub(super) summarize: fn(&str, Value, &BTreeSet<String>) -> serde_json::Result<S>,

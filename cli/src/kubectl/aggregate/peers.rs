@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize as _;
 use serde_json::Value;
 use viaduct_api::peers::{PeerState, Peers};
-use viaduct_api::routes::{RouteState, Routes};
 
 use super::{ClusterQuery, PerNode};
 use crate::kubectl::report::{ClusterPeers, ClusterReport, NodeReach, Observer, UnreachableNode};
 
-/// The query that runs the `peers` subcommand on every node. Older agents that lack gossip support
-/// reject `peers`, so the query falls back to the `routes` subcommand on their nodes.
+/// The query that runs the `peers` subcommand on every node.
 pub(crate) const PEERS: ClusterQuery<Summary, ClusterPeers> = ClusterQuery {
-    commands: &["peers", "routes"],
+    command: "peers",
     summarize: |node, reply, nodes| summarize(node, &reply, nodes),
     merge,
 };
@@ -30,10 +28,9 @@ pub(crate) struct Summary {
     unreachable: Vec<(String, String)>,
 }
 
-/// Finds the nodes that the node `sender` cannot reach. Uses the peer states in `reply` if it has
-/// them, and otherwise uses the routes in `reply`.
+/// Finds the nodes that the node `sender` cannot reach.
 fn summarize(sender: &str, reply: &Value, nodes: &BTreeSet<String>) -> serde_json::Result<Summary> {
-    let (peers, routes) = (Peers::deserialize(reply)?, Routes::deserialize(reply)?);
+    let peers = Peers::deserialize(reply)?;
     // Maps each known node to the reason that it is unreachable, if it is.
     let mut reasons = BTreeMap::<&str, Option<&str>>::new();
     for peer in &peers.peers {
@@ -43,16 +40,6 @@ fn summarize(sender: &str, reply: &Value, nodes: &BTreeSet<String>) -> serde_jso
         };
         reasons.insert(&peer.node, reason);
     }
-    for route in &routes.routes {
-        let Some(node) = &route.node else {
-            continue;
-        };
-        let reason = reasons.entry(node).or_default();
-        if route.state != RouteState::Resolved {
-            *reason = Some(route.reason.as_deref().unwrap_or_default());
-        }
-    }
-    // A node has no route to itself.
     let others = nodes.iter().filter(|node| *node != sender);
     let unreachable = others.filter_map(|node| {
         let reason = reasons

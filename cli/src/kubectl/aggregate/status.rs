@@ -10,7 +10,7 @@ use crate::kubectl::report::{ClusterReport, ClusterStatus, NodeStatus};
 use crate::kubectl::verbatim::Verbatim;
 
 pub(crate) const STATUS: ClusterQuery<Summary, ClusterStatus> = ClusterQuery {
-    commands: &["status"],
+    command: "status",
     summarize: |node, reply, _| summarize(node, reply),
     merge,
 };

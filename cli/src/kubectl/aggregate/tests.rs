@@ -5,7 +5,6 @@ use viaduct_api::doctor::{Diagnosis, PathReport, PathState};
 use viaduct_api::drops::{DropRow, Drops};
 use viaduct_api::flows::{FilterField, FlowRecord, Flows, UnknownFilterName};
 use viaduct_api::peers::{Peer, PeerDetails, PeerState, Peers};
-use viaduct_api::routes::{Route, RouteState, Routes};
 use viaduct_api::socket::to_json;
 use viaduct_api::status::{RecentTraffic, Status};
 
@@ -110,15 +109,6 @@ fn nodes_disagree_about_others() {
             ..Peers::default()
         })
     };
-    let route = |node: &str| Route {
-        node: Some(node.into()),
-        state: RouteState::Resolved,
-        ..Route::default()
-    };
-    let routes = Routes {
-        routes: vec![route("a"), route("c")],
-        ..Routes::default()
-    };
     let unreachable = Peer {
         details: Some(PeerDetails::Unresolved {
             reason: "no route".into(),
@@ -131,12 +121,13 @@ fn nodes_disagree_about_others() {
         peer("b", PeerState::Routed),
         peer("c", PeerState::Unresponsive),
     ];
+    let from_b = vec![peer("a", PeerState::Routed), peer("c", PeerState::Routed)];
     let from_c = vec![peer("c", PeerState::ThisNode), unreachable];
     let report = merge_replies(
         &PEERS,
         &[
             ("a", peers(from_a)),
-            ("b", to_json(&routes)),
+            ("b", peers(from_b)),
             ("c", peers(from_c)),
         ],
     );
@@ -258,7 +249,7 @@ fn malformed_replies_are_rejected_or_render_without_escapes() {
             json!("\u{1b}[2J"),
             json!({ "nodes": 1, "problems": {}, "drops": [[]], "peers": [{}], "recent": [1], "flows": null }),
         ] {
-            assert!(summarize(reply).is_err(), "{:?}", query.commands);
+            assert!(summarize(reply).is_err(), "{:?}", query.command);
         }
         for reply in [
             json!([]),
