@@ -69,7 +69,9 @@ fn median_run_ns(
     let mut all: Vec<Duration> = (0..count)
         .map(|n| {
             let frame = &frames[n % frames.len()];
-            trial.time(program, frame).expect("it is settled")
+            trial
+                .time(program, frame)
+                .expect("the fast path forwards it")
         })
         .collect();
     all.sort_unstable();

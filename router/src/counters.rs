@@ -80,7 +80,7 @@ pub(crate) struct WorkerCounters {
     pub(crate) handed_over: Counter,
     pub(crate) taken_over: Counter,
     pub(crate) icmp_errors: Counter,
-    pub(crate) icmp_errors_withheld: Counter,
+    pub(crate) icmp_errors_suppressed: Counter,
 }
 
 impl WorkerCounters {
@@ -168,7 +168,7 @@ pub struct WorkerTotals {
     pub icmp_errors: u64,
     /// ICMP errors that were not sent, either because of the rate limit or because the offending
     /// packet must not trigger an ICMP error.
-    pub icmp_errors_withheld: u64,
+    pub icmp_errors_suppressed: u64,
 }
 
 impl InterfaceTotals {
@@ -263,6 +263,6 @@ pub(crate) fn worker_totals(w: &WorkerCounters) -> WorkerTotals {
         staged: w.staged.get(),
         short_fills: w.short_fills.get(),
         icmp_errors: w.icmp_errors.get(),
-        icmp_errors_withheld: w.icmp_errors_withheld.get(),
+        icmp_errors_suppressed: w.icmp_errors_suppressed.get(),
     }
 }

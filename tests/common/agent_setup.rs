@@ -104,7 +104,7 @@ impl Testbed {
         } else {
             "max_pods = 16"
         };
-        let hooks = setup
+        let mode = setup
             .attach_mode
             .unwrap_or_else(TestAttachMode::from_env)
             .config_lines();
@@ -115,7 +115,7 @@ impl Testbed {
             ""
         };
         let mut config = format!(
-            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{}\n[ebpf]\n{in_tc}\n{}\n{hooks}\n[workers]\n{}\n{max_pods}\n\
+            "[node]\nname = \"{name}\"\n[underlay]\ninterface = \"eth0\"\n{}\n[ebpf]\n{in_tc}\n{}\n{mode}\n[workers]\n{}\n{max_pods}\n\
              [kernel_fallback]\n{}\n[runtime]\ndirectory = \"{}\"\nbpffs = \"{BPFFS}/{}\"\n\
              [[networks]]\nname = \"default\"\nvni = 1\nvtep_mac = \"{}\"\n\
              pod_prefixes = [\"10.244.{n}.0/24\", \"fd00:10:244:{n}::/64\"]\n\

@@ -8,7 +8,7 @@ use super::needs;
 /// no tcx or `VIADUCT_TEST_MODE` selects them.
 pub fn clsact() -> bool {
     kernel_version() < [6, 6]
-        || std::env::var("VIADUCT_TEST_MODE").is_ok_and(|hooks| hooks == "clsact")
+        || std::env::var("VIADUCT_TEST_MODE").is_ok_and(|mode| mode == "clsact")
 }
 
 /// The attach mode of an agent's eBPF programs.

@@ -204,10 +204,10 @@ fn icmp_errors_are_rate_limited() {
     wait_for("an error, sent or withheld, for each of 500 pings", || {
         let sent = agent.dropped("hop-limit-exceeded");
         let worker = &agent.status().workers[0];
-        sent >= 500 && worker.icmp_errors + worker.icmp_errors_withheld == sent
+        sent >= 500 && worker.icmp_errors + worker.icmp_errors_suppressed == sent
     });
     let worker = &agent.status().workers[0];
-    assert!(worker.icmp_errors_withheld > 0, "{worker:?}");
+    assert!(worker.icmp_errors_suppressed > 0, "{worker:?}");
     agent.assert_balanced();
 }
 

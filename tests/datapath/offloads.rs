@@ -50,7 +50,7 @@ impl OffloadRig {
         }
     }
 
-    /// Runs `work` with an agent in the attach mode `hooks`. Returns the result of `work` and the
+    /// Runs `work` with an agent in the attach mode `attach_mode`. Returns the result of `work` and the
     /// number of packets that the fast path forwarded.
     fn with_agent<T>(
         &mut self,

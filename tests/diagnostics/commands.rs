@@ -377,7 +377,7 @@ fn losing_prefix_conflict_makes_node_not_ready() {
 #[test]
 fn drops_lists_socket_and_ebpf_drops() {
     overflow_stalled_worker(TestAttachMode::AfXdp, DropVerdict::Kernel);
-    overflow_stalled_worker(TestAttachMode::FastPath, DropVerdict::Hook);
+    overflow_stalled_worker(TestAttachMode::FastPath, DropVerdict::Ebpf);
 }
 
 /// Overflows the receive queue of a stalled worker, and asserts that the excess packets are
@@ -424,7 +424,7 @@ fn overflow_stalled_worker(attach_mode: TestAttachMode, verdict: DropVerdict) {
     drop(stuck);
     wait_for("drops in front of the worker", || !rows(verdict).is_empty());
     let row = &rows(verdict)[0];
-    assert_eq!(row.port, "veth-web", "{row:?}");
+    assert_eq!(row.interface, "veth-web", "{row:?}");
     wait_for("the drop by the pod's eBPF program", spoofed);
     let (code, text) = run_cli(cli("drops", bed.directory.path()));
     assert_eq!(code, Some(0));

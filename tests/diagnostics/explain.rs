@@ -194,7 +194,9 @@ fn counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
         ("worker".to_owned(), it.workers.rx_packets),
     ]);
     for row in query::<Drops>(agent, "drops").drops {
-        if row.port == port && matches!(row.verdict, DropVerdict::Dropped | DropVerdict::Punted) {
+        if row.interface == port
+            && matches!(row.verdict, DropVerdict::Dropped | DropVerdict::Punted)
+        {
             counts.insert(row.reason, row.packets);
         }
     }
@@ -433,7 +435,7 @@ fn policies_and_services_are_explained() {
     assert_eq!(closed.datapath, ExplainedDatapath::Kernel, "{closed:#?}");
     let refusals = || {
         let rows = query::<Drops>(router, "drops").drops.into_iter();
-        let rows = rows.filter(|it| it.verdict == DropVerdict::Policy && it.port == "veth-db");
+        let rows = rows.filter(|it| it.verdict == DropVerdict::Policy && it.interface == "veth-db");
         rows.map(|it| it.packets).sum::<u64>()
     };
     let before = refusals();

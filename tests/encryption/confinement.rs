@@ -103,8 +103,8 @@ const EXTERNAL: [(&str, u16); 4] = [
     ("::ffff:198.51.100.8", 5000),
 ];
 
-/// Builds a pair whose Services are kube-proxy's, and lack its rules. `hooks` is the pods' mode.
-fn pair_without_dnat(hooks: &str) -> (NodePair, Wire) {
+/// Builds a pair whose Services are kube-proxy's, and lack its rules. `mode` is the pods' mode.
+fn pair_without_dnat(mode: &str) -> (NodePair, Wire) {
     let (mut pair, wire) = pair(|bed, node, pod| {
         let manifests = bed.manifests();
         let setup = AgentSetup {
@@ -118,7 +118,7 @@ fn pair_without_dnat(hooks: &str) -> (NodePair, Wire) {
         static_agent(bed, node, &[pod], &[3 - node.n], &setup)
     });
     let agent = &mut pair.agents[0];
-    agent.edit_config("fast_path = false", hooks);
+    agent.edit_config("fast_path = false", mode);
     agent.edit_config("\"192.0.2.2\"]", "'192.0.2.2', '198.51.100.2']");
     agent.stop();
     agent.start();
@@ -154,8 +154,8 @@ fn packets_for_a_service_do_not_leave_through_the_underlay_without_dnat() {
 
 #[test]
 fn nothing_for_other_nodes_leaves_through_another_interface() {
-    for hooks in ["fast_path = false", "pods = 'xsk'"] {
-        let (mut pair, _wire) = pair_without_dnat(hooks);
+    for mode in ["fast_path = false", "pods = 'xsk'"] {
+        let (mut pair, _wire) = pair_without_dnat(mode);
         let host = pair.nodes[0].namespace.clone();
         let pod = pair.pods[0].namespace.clone();
         let datagrams = second_link(&pair);
@@ -186,7 +186,7 @@ fn nothing_for_other_nodes_leaves_through_another_interface() {
             await_reply(&pod, "10.244.1.0");
         };
         send_all();
-        assert_eq!(datagrams(), "4", "{hooks}");
+        assert_eq!(datagrams(), "4", "{mode}");
 
         // Without the table, the kernel forwards nothing from a pod that has its programs.
         pair.agents[0].kill();
@@ -196,7 +196,7 @@ fn nothing_for_other_nodes_leaves_through_another_interface() {
             "route flush 10.244.0.0/16",
         ]);
         send_all();
-        assert_eq!(datagrams(), "4", "{hooks}");
+        assert_eq!(datagrams(), "4", "{mode}");
 
         // The pod loses its programs, like one that the agent could not attach.
         host.run("tc qdisc delete dev veth-web clsact");
@@ -213,7 +213,7 @@ fn nothing_for_other_nodes_leaves_through_another_interface() {
         });
         let before: u32 = datagrams().parse().expect("a count");
         send_all();
-        assert_eq!(datagrams(), (before + 4).to_string(), "{hooks}");
+        assert_eq!(datagrams(), (before + 4).to_string(), "{mode}");
     }
 }
 

@@ -86,7 +86,7 @@ fn node_joins_once_it_has_an_address() {
         let peers = first.peers().peers;
         let peer = peers.iter().find(|peer| peer.node == second.name);
         peer.is_some_and(|it| {
-            it.address.as_deref() == Some("192.0.2.22:7950") && it.state == PeerState::Responding
+            it.address.as_deref() == Some("192.0.2.22:7950") && it.state == PeerState::Alive
         })
     });
 }

@@ -115,14 +115,14 @@ fn only_the_listed_pairs_are_rejected() {
     let with_big_tcp = |it| [it, Combination::parse(&format!("{it},big-tcp"))];
     for combination in Combination::product(3).into_iter().flat_map(with_big_tcp) {
         let setup = combination.agent_setup();
-        let hooks = setup.attach_mode.expect("a mode").config_lines();
+        let mode = setup.attach_mode.expect("a mode").config_lines();
         let encryption = if combination.tunnel() == Tunnel::Encrypted {
             "[encryption]"
         } else {
             ""
         };
         let config = format!(
-            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{}\n[ebpf]\n{hooks}\n\
+            "[node]\nname = 'a'\n[underlay]\ninterface = 'eth0'\n{}\n[ebpf]\n{mode}\n\
              [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
              cluster_prefixes = ['10.244.0.0/16']\n{encryption}\n\
              [kubernetes]\nmanifests = '{}'\n{}\n",

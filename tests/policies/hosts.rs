@@ -65,7 +65,7 @@ fn await_ports(client: &Namespace, addresses: [&str; 2], expected: &[u16]) {
 fn counts(cluster: &Topology<2>, verdict: DropVerdict) -> bool {
     let rows = cluster.agents[0].drops().drops;
     rows.iter()
-        .any(|it| it.port == "(host)" && it.verdict == verdict)
+        .any(|it| it.interface == "(host)" && it.verdict == verdict)
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub struct CompareOptions {
     /// The systems to compare
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = SystemKind::ALL)]
     systems: Vec<SystemKind>,
-    /// Add a Viaduct variant with TOML merged into its configuration, such as hooks='pods.attach =
+    /// Add a Viaduct variant with TOML merged into its configuration, such as tc='pods.attach =
     /// "tc"'. A table is merged into each entry of an array. May be repeated
     #[arg(long = "variant", value_name = "NAME=TOML")]
     variants: Vec<ConfigVariant>,

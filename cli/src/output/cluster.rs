@@ -107,7 +107,7 @@ pub(crate) fn cluster_drops_text(report: &ClusterReport<ClusterDrops>) -> String
         &report.merged.drops,
         &[
             ("POD", |row| {
-                cell(row.first.pod.as_ref().unwrap_or(&row.first.port))
+                cell(row.first.pod.as_ref().unwrap_or(&row.first.interface))
             }),
             ("NODE", |row| cell(node_list(&row.nodes, row.nodes.len()))),
             ("PACKETS", |row| cell(row.packets)),

@@ -12,8 +12,8 @@ pub(crate) fn drops_text(reply: &Drops) -> String {
     table(
         &reply.drops,
         &[
-            ("NAME", |row| cell(&row.port)),
-            ("POD", |row| pod_cell(row.pod.as_deref(), &row.port)),
+            ("NAME", |row| cell(&row.interface)),
+            ("POD", |row| pod_cell(row.pod.as_deref(), &row.interface)),
             ("PACKETS", |row| cell(row.packets)),
             ("VERDICT", |row| cell(row.verdict)),
             ("REASON", |row| cell(&row.reason)),

@@ -171,7 +171,7 @@ fn cluster_text(reply: &Status) -> Vec<(&'static str, String)> {
         1 => "1 other node".to_owned(),
         count => format!("{count} other nodes"),
     };
-    let bad = if_nonzero(reply.bad_peers, |it| {
+    let bad = if_nonzero(reply.unhealthy_peers, |it| {
         format!(", {it} with a problem (viaduct peers)")
     });
     lines.push(("peers", peers + &bad));

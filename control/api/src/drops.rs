@@ -18,8 +18,7 @@ pub struct Drops {
 pub struct DropRow {
     /// The interface's name, as `viaduct interfaces` lists it. A row that is not about a single
     /// interface has `(all)` or `(several)` instead.
-    #[serde(rename = "interface")]
-    pub port: String,
+    pub interface: String,
     /// The Kubernetes names of the affected pods, separated by commas. `None` if none is known.
     pub pod: Option<String>,
     /// What happened to the packets, and where.
@@ -59,8 +58,7 @@ pub enum DropVerdict {
     /// A userspace worker dropped the packets.
     Dropped,
     /// An eBPF program dropped the packets. These drops are counted per interface.
-    #[serde(rename = "ebpf")]
-    Hook,
+    Ebpf,
     /// The kernel dropped the packets at an AF_XDP socket, in conntrack or by an nftables rule.
     Kernel,
     /// Network policies denied the packets.
@@ -79,7 +77,7 @@ impl DropVerdict {
     /// Returns whether a worker, an eBPF program or the kernel dropped the packets. Denials by
     /// network policies do not count.
     pub const fn is_datapath_drop(self) -> bool {
-        matches!(self, Self::Dropped | Self::Hook | Self::Kernel | Self::Xdp)
+        matches!(self, Self::Dropped | Self::Ebpf | Self::Kernel | Self::Xdp)
     }
 }
 
@@ -89,7 +87,7 @@ impl fmt::Display for DropVerdict {
             Self::Audit => "audit",
             Self::Cause => "cause",
             Self::Dropped => "dropped",
-            Self::Hook => "hook",
+            Self::Ebpf => "hook",
             Self::Kernel => "kernel",
             Self::Policy => "policy",
             Self::Punted => "punted",

@@ -127,8 +127,7 @@ pub enum PeerState {
     #[serde(rename = "this node")]
     ThisNode,
     /// The node responds to gossip.
-    #[serde(rename = "alive")]
-    Responding,
+    Alive,
     /// The node does not respond to gossip.
     Unresponsive,
     /// The node does not respond to gossip. In addition, a gossip record with the same node name
@@ -154,7 +153,7 @@ impl PeerState {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ThisNode => "this node",
-            Self::Responding => "answers",
+            Self::Alive => "answers",
             Self::Unresponsive => "silent",
             Self::KeyChanged => "key changed",
             Self::Gone => "gone",

@@ -66,8 +66,7 @@ pub struct Status {
     /// The number of known remote nodes.
     pub known_peers: usize,
     /// The number of remote nodes that have a problem.
-    #[serde(rename = "unhealthy_peers")]
-    pub bad_peers: usize,
+    pub unhealthy_peers: usize,
     /// The Services that this node load-balances, or `None` if its Service proxy is off.
     pub services: Option<ServiceCounts>,
     /// The number of network policies in the cluster, or `None` if this node does not enforce them.
@@ -204,8 +203,7 @@ pub struct Worker {
     pub icmp_errors: u64,
     /// The number of ICMP errors that were suppressed, either by the rate limit or because the
     /// offending packet is of a kind that must not trigger an ICMP error.
-    #[serde(rename = "icmp_errors_suppressed")]
-    pub icmp_errors_withheld: u64,
+    pub icmp_errors_suppressed: u64,
 }
 
 /// Whether a worker thread is running and responsive.

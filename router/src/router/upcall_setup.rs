@@ -101,7 +101,7 @@ fn create_all(
     let ends = UpcallNamespace::enter().map_err(failed)?;
     let mut inner = Vec::new();
     for (index, umem) in umems.iter().enumerate() {
-        let name = format!("trunk{index}");
+        let name = format!("upcall{index}");
         let pair = create_pair(&ends, &name).map_err(failed)?;
         let sizes = RingSizes {
             fill_and_completion: MAX_DEPTH,

@@ -156,7 +156,7 @@ impl ExceptionQueue {
             None
         };
         let Some(verdict) = verdict else {
-            io.shared.counters.icmp_errors_withheld.add(1);
+            io.shared.counters.icmp_errors_suppressed.add(1);
             return io.release(received.packet);
         };
         io.shared.counters.icmp_errors.add(1);

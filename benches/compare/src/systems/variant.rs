@@ -19,7 +19,7 @@ impl FromStr for ConfigVariant {
     fn from_str(text: &str) -> anyhow::Result<Self> {
         let (name, toml) = text
             .split_once('=')
-            .context("a variant is NAME=TOML, as in hooks='pods.attach = \"tc\"'")?;
+            .context("a variant is NAME=TOML, as in tc='pods.attach = \"tc\"'")?;
         let known = |c: char| c.is_ascii_alphanumeric() || c == '-';
         ensure!(
             !name.is_empty() && name.chars().all(known),

@@ -31,7 +31,7 @@ fn merge(replies: PerNode<Reply>) -> ClusterReport<ClusterDrops> {
     for (node, reply) in replies {
         for row in reply.drops {
             // Interface names are local to a node, so key by pod where there is one.
-            let interface = row.pod.is_none().then(|| row.port.clone());
+            let interface = row.pod.is_none().then(|| row.interface.clone());
             let key = (row.pod.clone(), interface, row.verdict, row.reason.clone());
             let packets = row.packets;
             let total = totals.entry(key).or_insert(DropTotal {

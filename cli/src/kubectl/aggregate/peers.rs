@@ -35,7 +35,7 @@ fn summarize(sender: &str, reply: &Value, nodes: &BTreeSet<String>) -> serde_jso
     let mut reasons = BTreeMap::<&str, Option<&str>>::new();
     for peer in &peers.peers {
         let reason = match peer.state {
-            PeerState::Responding | PeerState::Routed | PeerState::ThisNode => None,
+            PeerState::Alive | PeerState::Routed | PeerState::ThisNode => None,
             state => Some(peer.reason().unwrap_or(state.as_str())),
         };
         reasons.insert(&peer.node, reason);

@@ -76,8 +76,8 @@ fn problems_shared_by_nodes_are_listed_once() {
 
 #[test]
 fn drops_are_added_up_by_pod_and_reason() {
-    let row = |pod: Option<&str>, port: &str, packets: u64| DropRow {
-        port: port.into(),
+    let row = |pod: Option<&str>, interface: &str, packets: u64| DropRow {
+        interface: interface.into(),
         pod: pod.map(str::to_owned),
         reason: "too-big".into(),
         packets,

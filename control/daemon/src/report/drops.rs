@@ -100,7 +100,7 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
     for (id, interface) in &interfaces {
         let refused = router.fast_path_totals(*id).refused;
         let (reason, meaning) = UPCALL_FULL;
-        list.push(row(interface, DropVerdict::Hook, reason, refused, meaning));
+        list.push(row(interface, DropVerdict::Ebpf, reason, refused, meaning));
         let at_tap = router.memif_status(*id).map_or(0, |it| it.tap_drops);
         let (reason, meaning) = TAP_FULL;
         list.push(row(interface, DropVerdict::Kernel, reason, at_tap, meaning));
@@ -321,7 +321,7 @@ fn row(
     meaning: &str,
 ) -> DropRow {
     DropRow {
-        port: interface.name.to_owned(),
+        interface: interface.name.to_owned(),
         pod: interface.pod.clone(),
         verdict,
         reason: reason.to_owned(),

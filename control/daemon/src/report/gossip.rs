@@ -88,7 +88,7 @@ pub(crate) fn peers(
 
 /// All values that [`state`] can return.
 pub(super) const STATES: [PeerState; 6] = [
-    PeerState::Responding,
+    PeerState::Alive,
     PeerState::Forgotten,
     PeerState::Gone,
     PeerState::KeyChanged,
@@ -108,7 +108,7 @@ pub(super) fn state(status: &GossipStatus, node: &GossipNodeState) -> PeerState 
     } else if key_changed(status, &record.name) {
         PeerState::KeyChanged
     } else if node.answers {
-        PeerState::Responding
+        PeerState::Alive
     } else {
         PeerState::Unresponsive
     }

@@ -105,7 +105,7 @@ fn add_gossip(all: &mut BTreeMap<String, RemoteNode>, gossip: &GossipStatus) {
         };
         let problem = match state(gossip, known) {
             PeerState::ThisNode => continue,
-            PeerState::Responding => None,
+            PeerState::Alive => None,
             PeerState::Unresponsive => {
                 let since = known.silent_since.unwrap_or(now);
                 let seconds = now.saturating_duration_since(since).as_secs();

@@ -29,7 +29,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
     let sample = counts(view);
     let datapaths = sample.datapaths;
     let recent = view.recent.delta(Instant::now(), sample);
-    let (known_peers, bad_peers) = nodes::counts(view);
+    let (known_peers, unhealthy_peers) = nodes::counts(view);
     let native_routes = count_native(view);
     let router = view.router.lock();
     let agent = &view.agent;
@@ -72,7 +72,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         native_routes,
         peers: peers(agent),
         known_peers,
-        bad_peers,
+        unhealthy_peers,
         services: services(view),
         policies: enforced.map(|it| it.cluster.policy_count()),
         policies_not_enforced: enforced.is_none().then(|| NotEnforced::turned_off().cause),
@@ -164,7 +164,7 @@ fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<W
             cache_misses: totals.staged,
             short_fills: totals.short_fills,
             icmp_errors: totals.icmp_errors,
-            icmp_errors_withheld: totals.icmp_errors_withheld,
+            icmp_errors_suppressed: totals.icmp_errors_suppressed,
         }
     });
     workers.collect()

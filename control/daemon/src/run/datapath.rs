@@ -14,7 +14,7 @@ pub(super) fn record_pin_ownership(config: &Config) {
     let pins = config.runtime.pin_directory(&config.node.name);
     let inherited = attached_program_ids(&pins).len();
     if inherited > 0 {
-        tracing::info!(pins = %pins.display(), hooks = inherited, "taking over the previous agent's eBPF programs");
+        tracing::info!(pins = %pins.display(), programs = inherited, "taking over the previous agent's eBPF programs");
     }
     if !config.kernel_fallback.enabled {
         // Without the kernel fallback, nothing else records the network namespace of the pins.

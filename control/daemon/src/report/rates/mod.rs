@@ -93,8 +93,7 @@ pub struct TrafficRates {
 /// A local pod's state and traffic rates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PodRates {
-    /// The pod's Kubernetes name. If the pod has none, this is the name of its Viaduct port (pod
-    /// interface).
+    /// The pod's Kubernetes name, or else its interface's name.
     pub name: String,
     /// The name of the pod's interface on the host.
     pub interface: String,
@@ -325,7 +324,7 @@ fn workers(span: RateInterval, before: &[Worker], now: &[Worker]) -> Vec<WorkerR
 #[derive(Default)]
 struct DropTotals {
     meaning: String,
-    /// The number of dropped packets for each port (interface).
+    /// The number of dropped packets for each interface.
     interfaces: BTreeMap<String, u64>,
 }
 
@@ -346,7 +345,7 @@ fn dropped(reply: &Drops) -> BTreeMap<String, DropTotals> {
         };
         let totals = all.entry(reason).or_default();
         totals.meaning = escape::line(&row.description);
-        let name = escape::line(row.pod.as_deref().unwrap_or(&row.port));
+        let name = escape::line(row.pod.as_deref().unwrap_or(&row.interface));
         *totals.interfaces.entry(name).or_default() += row.packets;
     }
     all

@@ -52,10 +52,10 @@ fn interfaces_reply(n: u64) -> Interfaces {
 }
 
 fn drops_reply(n: u64) -> Drops {
-    let row = |verdict, reason: &str, port: &str, packets| DropRow {
+    let row = |verdict, reason: &str, interface: &str, packets| DropRow {
         verdict,
         reason: reason.into(),
-        port: port.into(),
+        interface: interface.into(),
         packets,
         ..DropRow::default()
     };
