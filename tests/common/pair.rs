@@ -124,7 +124,7 @@ impl NodePair {
     }
 
     /// Returns the packets that the first node's fast path has forwarded from a port. They are the
-    /// first field of the BPF map `interface_counters` (`router/bpf/monitor/counters.h`).
+    /// first field of the BPF map `port_counters` (`router/bpf/monitor/counters.h`).
     fn fast_path_rx_packets(&self, port: u32) -> u64 {
         let attachments = self.attachments(0).into_iter();
         let program = attachments
@@ -135,8 +135,7 @@ impl NodePair {
         let map = maps
             .map(ToString::to_string)
             .find(|id| {
-                bpftool(&["map", "show", "id", id])
-                    .is_some_and(|it| it["name"] == "interface_counters")
+                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "port_counters")
             })
             .expect("the map");
         let [a, b, c, d] = port.to_le_bytes().map(|byte| byte.to_string());

@@ -145,7 +145,7 @@ impl FastPathFib {
     /// Takes ownership of the fast-path BPF maps in `ebpf`. The maps are still empty at this point.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
-        let counters = ebpf.take_map("interface_counters");
+        let counters = ebpf.take_map("port_counters");
         let counters = counters.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         let counters =
             PerCpuArray::try_from(counters).map_err(|e| failed(doing)(format_error_chain(&e)))?;
