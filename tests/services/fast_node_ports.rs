@@ -279,14 +279,14 @@ fn default_node_ports_pass_netfilter_once() {
         ));
     }
     let mut client = Client::new(&cluster.outside, NODE[0]);
-    let mut programs_passed = || {
+    let mut hooks_passed = || {
         client.survey(5);
         let reset = |hook| host.run(&format!("nft reset counter inet test {hook}"));
         ["forward", "input", "output"].map(|it| !reset(it).contains("packets 0 "))
     };
-    wait_for("one pass", || programs_passed() == [true, false, false]);
+    wait_for("one pass", || hooks_passed() == [true, false, false]);
     host.run("ip xfrm policy add dst 203.0.113.1 dir out action block");
-    wait_for("two passes", || programs_passed() == [true; 3]);
+    wait_for("two passes", || hooks_passed() == [true; 3]);
 }
 
 /// The first large reply causes an ICMP error, which only conntrack can translate.

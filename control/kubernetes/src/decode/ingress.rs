@@ -110,12 +110,12 @@ struct LoadBalancer {
 struct Address {
     ip: Option<String>,
     hostname: Option<String>,
-    ports: Option<Vec<InterfaceStatus>>,
+    ports: Option<Vec<PortStatus>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct InterfaceStatus {
+struct PortStatus {
     error: Option<String>,
 }
 
