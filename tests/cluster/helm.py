@@ -129,5 +129,5 @@ def uninstall(cluster):
     ingress = "--selector=app.kubernetes.io/name=viaduct-ingress"
     kubectl("-n", "viaduct", "wait", "--for=delete", "pod", ingress, "--timeout=60s")
     run(cluster, "uninstall")
-    kubectl("annotate", "nodes", "--all", "viaduct/vtep-")
+    kubectl("annotate", "nodes", "--all", "viaduct/vtep-", "viaduct/refusals-")
     wait_for("the end of the agents", lambda: not kubectl("-n", "viaduct", "get", "pods", "--output=name"))

@@ -199,7 +199,7 @@ def uninstall(cluster):
     for pod in kubectl("-n", "viaduct", "get", "pods", "--output=name").split():
         kubectl("-n", "viaduct", "exec", pod, "--", "viaduct", "uninstall-cni")
     kubectl("delete", "-k", cluster.folder / "deploy", "--ignore-not-found", "--timeout=120s")
-    kubectl("annotate", "nodes", "--all", "viaduct/vtep-")
+    kubectl("annotate", "nodes", "--all", "viaduct/vtep-", "viaduct/refusals-")
 
 
 def wait_for_agents(cluster):
