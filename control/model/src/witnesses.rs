@@ -46,10 +46,22 @@ impl Cluster {
         if !self.witnesses().iter().any(|(name, _)| *name == node) {
             return BTreeSet::new();
         }
-        // Addresses come first, because only they are contested across namespaces.
-        let addresses = (addresses.iter()).map(|(name, ip)| address_refusal(name, *ip));
-        let all = addresses.chain(self.refused_objects());
-        all.take(MAX_REFUSALS).collect()
+        // A namespace's addresses come first, because only they are contested across namespaces.
+        let addresses = (addresses.iter())
+            .map(|(name, ip)| (name.namespace.clone(), address_refusal(name, *ip)));
+        let objects = self.refused_policies().chain(self.refused_services());
+        let objects = objects.map(|it| (it.object.name.namespace.clone(), it.object.to_string()));
+        // Namespaces take turns, so that none can displace the refusals of the others.
+        let mut turns = BTreeMap::<_, usize>::new();
+        let mut all = Vec::new();
+        for (namespace, refusal) in addresses.chain(objects) {
+            let turn = turns.entry(namespace).or_default();
+            all.push((*turn, refusal));
+            *turn += 1;
+        }
+        all.sort_by_key(|(turn, _)| *turn);
+        let first = all.into_iter().take(MAX_REFUSALS);
+        first.map(|(_, refusal)| refusal).collect()
     }
 
     /// Returns the refusals that most witnesses list.
