@@ -316,3 +316,22 @@ fn a_service_is_refused_while_it_has_too_many_endpoints() {
         assert_eq!(refused(&result) == ["Service a/web"], is_refused);
     }
 }
+
+#[test]
+fn a_namespace_cannot_crowd_out_the_refusals_of_another() {
+    let vtep = r#"{"addresses":["192.0.2.1"],"vni":1,"port":8472,"mac":"02:00:00:00:00:01"}"#;
+    let annotations = [(crate::VTEP_ANNOTATION.to_owned(), vtep.to_owned())].into();
+    let witness = crate::Node {
+        vtep: crate::Vtep::from_annotations(&annotations, &mut Vec::new()),
+        network: Some(true),
+        ..crate::Node::default()
+    };
+    let mut cluster = Cluster::default();
+    cluster.nodes.insert("witness".to_owned(), witness.into());
+    let address = Ipv4Addr::new(192, 0, 2, 9).into();
+    let noise = (0..600).map(|it| name("a", &it.to_string()));
+    let refused = noise.chain([name("b", "web")]).map(|it| (it, address));
+    let published = cluster.refusals_to_publish("witness", &refused.collect());
+    assert_eq!(published.len(), 500);
+    assert!(published.contains("b/web 192.0.2.9"));
+}
