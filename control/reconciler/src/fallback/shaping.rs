@@ -188,27 +188,16 @@ impl Shaping {
         failed.map(|it| &*it.link.name).collect()
     }
 
-    /// Passes the shapers to the datapath. Gives policers to the pods whose qdiscs could not be
-    /// added, and reads their drop counters.
+    /// Passes the shapers to the datapath. Gives policers to the pods whose qdiscs or shapers could
+    /// not be added, and reads their drop counters.
     pub(crate) fn update_datapath(
         &mut self,
         data_plane: &mut impl DataPlane,
     ) -> Result<(), DataPlaneError> {
-        let (mut shapers, mut policers) = (Vec::new(), Vec::new());
-        for (&ifindex, pod) in &self.applied {
-            if pod.forwarder == Forwarder::Kernel {
-                continue;
-            }
-            if self.failed.contains_key(&ifindex) {
-                for (is_from_pod, bucket) in [(false, pod.to_pod), (true, pod.from_pod)] {
-                    policers.extend(bucket.map(|it| Policer {
-                        ifindex,
-                        is_from_pod,
-                        bytes_per_second: it.rate,
-                        burst_bytes: it.burst,
-                    }));
-                }
-            } else if let (Some(_), Some(device)) = (pod.from_pod, &pod.device) {
+        let pods = || (self.applied.iter()).filter(|(_, it)| it.forwarder != Forwarder::Kernel);
+        let mut shapers = Vec::new();
+        for (&ifindex, pod) in pods().filter(|(it, _)| !self.failed.contains_key(it)) {
+            if let (Some(_), Some(device)) = (pod.from_pod, &pod.device) {
                 shapers.extend(device.mac.map(|mac| Shaper {
                     ifindex,
                     device: device.index,
@@ -216,9 +205,24 @@ impl Shaping {
                 }));
             }
         }
-        let has_program = shapers.iter().zip(data_plane.set_shapers(&shapers)?);
-        let bypassed = has_program.filter_map(|(it, has)| (!has).then_some(it.ifindex));
-        self.bypass_shaper = bypassed.collect();
+        let has_program = data_plane.set_shapers(&shapers).unwrap_or_else(|error| {
+            let failed = shapers.iter().map(|it| (it.ifindex, error.to_string()));
+            self.failed.extend(failed);
+            Vec::new()
+        });
+        let bypassed = shapers.iter().zip(has_program).filter(|(_, has)| !has);
+        self.bypass_shaper = bypassed.map(|(it, _)| it.ifindex).collect();
+        let mut policers = Vec::new();
+        for (&ifindex, pod) in pods().filter(|(it, _)| self.failed.contains_key(it)) {
+            for (is_from_pod, bucket) in [(false, pod.to_pod), (true, pod.from_pod)] {
+                policers.extend(bucket.map(|it| Policer {
+                    ifindex,
+                    is_from_pod,
+                    bytes_per_second: it.rate,
+                    burst_bytes: it.burst,
+                }));
+            }
+        }
         let keys = policers.iter().map(|it| (it.ifindex, it.is_from_pod));
         self.policed.clear();
         let drops = keys.zip(data_plane.set_policers(&policers)?);
