@@ -311,12 +311,9 @@ fn a_new_host_assigns_no_address_until_it_has_heard_its_peers() {
     Runtime::new(&holder).add(&early);
     let (_, why) = Runtime::new(&newcomer).call("ADD", &late).failed();
     assert!(why.contains("no gossip peer responds"), "{why}");
-    assert!(
-        newcomer
-            .command("status")
-            .1
-            .contains("assigns no addresses")
-    );
+    let (_, status) = newcomer.command("status");
+    assert!(status.starts_with("NOT READY"), "{status}");
+    assert!(status.contains("assigns no addresses"), "{status}");
     host.run("nft delete table inet cut");
     let (_, why) = Runtime::new(&newcomer).call("ADD", &late).failed();
     assert!(why.contains("first, so other nodes route it to"), "{why}");

@@ -187,9 +187,7 @@ impl CniHandler {
         const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
         let state = self.orchestrator.state();
         let config = state.desired.config();
-        let cluster = state.cluster.as_ref();
-        let has_node = cluster.is_some_and(|it| it.cluster.nodes.contains_key(&config.node.name));
-        if has_node && network_index(config, request.network.as_deref())? == 0 {
+        if state.has_node() && network_index(config, request.network.as_deref())? == 0 {
             return Ok(());
         }
         let mut states = self.orchestrator.states();

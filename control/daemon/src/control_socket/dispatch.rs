@@ -27,7 +27,6 @@ use crate::explain::{self, ExplainInputs};
 use crate::exposition::{ExpositionFormat, Metrics, MonotonicCounters};
 use crate::flows::FlowsHandle;
 use crate::gossip::announcer::GOSSIP_STOPPED;
-use crate::gossip::peers::has_configured_peers;
 use crate::orchestrator::StateSnapshot;
 use crate::report::{self, not_ready, route_origins};
 use crate::{doctor, preflight};
@@ -182,8 +181,7 @@ impl ControlHandler {
             return Ok(report::peers_by_routes(&self.view(state), &routes));
         };
         let status = gossip.status().await.context(GOSSIP_STOPPED)?;
-        let has_peers = has_configured_peers(state.desired.config());
-        Ok(report::peers(&status, &state.merged, has_peers))
+        Ok(report::peers(&status, state))
     }
 
     /// Returns the metrics as text, for clients that cannot use the HTTP metrics endpoint. Unlike
@@ -228,9 +226,8 @@ impl ControlHandler {
         max_peers: usize,
     ) -> anyhow::Result<Diagnosis> {
         let view = self.view_with_gossip(state).await;
-        let has_peers = has_configured_peers(state.desired.config());
         let peers = view.gossip.as_ref();
-        let peers = peers.map(|it| report::peers(it, &state.merged, has_peers));
+        let peers = peers.map(|it| report::peers(it, state));
         let reports = doctor::NodeReports {
             status: report::status(&view),
             interfaces: report::interfaces(&view),

@@ -43,6 +43,12 @@ impl Deref for StateSnapshot {
 }
 
 impl StateSnapshot {
+    /// Returns whether this node has a Node object.
+    pub(crate) fn has_node(&self) -> bool {
+        let name = &self.desired.config().node.name;
+        (self.cluster.as_ref()).is_some_and(|it| it.cluster.nodes.contains_key(name))
+    }
+
     /// Returns the view of the cluster against which this node evaluates network policies.
     ///
     /// # Errors

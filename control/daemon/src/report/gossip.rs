@@ -10,19 +10,15 @@ use viaduct_gossip::{
 };
 
 use super::routes::rejection;
+use crate::gossip::peers::has_configured_peers;
+use crate::orchestrator::StateSnapshot;
 use crate::problem::{NodeProblem, Subject};
-use crate::state::merge::MergeResult;
 
 /// How long a configured gossip peer can go without responding before a problem is reported.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds the reply to `viaduct peers`: all known nodes, and the announcements that were rejected.
-/// `has_configured_peers` tells whether the configuration lists peers.
-pub(crate) fn peers(
-    status: &GossipStatus,
-    merged: &MergeResult,
-    has_configured_peers: bool,
-) -> Peers {
+pub(crate) fn peers(status: &GossipStatus, state: &StateSnapshot) -> Peers {
     let now = Instant::now();
     let peer = |node: &GossipNodeState| {
         let record = &node.record;
@@ -50,7 +46,7 @@ pub(crate) fn peers(
             address,
             prefixes,
             age_s: Some(now.saturating_duration_since(node.since).as_secs()),
-            used: merged.has_route_from(&record.name),
+            used: state.merged.has_route_from(&record.name),
             encryption: None,
             details: Some(PeerDetails::Gossip {
                 incarnation: record.version.incarnation,
@@ -61,7 +57,7 @@ pub(crate) fn peers(
     };
     let mut peers: Vec<Peer> = status.nodes.values().map(|node| peer(node)).collect();
     peers.sort_by(|a, b| a.node.cmp(&b.node));
-    let problems = problems(status, has_configured_peers);
+    let problems = problems(status, state);
     let mut descriptions = BTreeMap::new();
     let mut count_entry = |label: &str, reason: String, count: u64| {
         descriptions.insert(label.to_owned(), sentence(&reason));
@@ -78,7 +74,7 @@ pub(crate) fn peers(
         peers,
         problems: problems.into_iter().map(Into::into).collect(),
         configured: configured(status),
-        rejected: merged.refused.iter().map(rejection).collect(),
+        rejected: state.merged.refused.iter().map(rejection).collect(),
         rejected_datagrams,
         rejected_records,
         descriptions,
@@ -156,9 +152,9 @@ fn key_changed(status: &GossipStatus, name: &str) -> bool {
 
 /// Returns the gossip problems between this node and others.
 ///
-/// Peers that never respond are reported only if `has_configured_peers` is set. Peers that come
+/// Peers that never respond are reported only if the configuration lists peers. Those that come
 /// from the cluster's Node objects need not run gossip.
-pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec<NodeProblem> {
+pub(super) fn problems(status: &GossipStatus, state: &StateSnapshot) -> Vec<NodeProblem> {
     if status.has_left {
         let text = "this node has left the cluster (viaduct leave)".to_owned();
         let fix = "run `viaduct join` to return, or stop the agent and run `viaduct cleanup`";
@@ -177,8 +173,9 @@ pub(super) fn problems(status: &GossipStatus, has_configured_peers: bool) -> Vec
         .collect();
     all.extend(wrong_cluster_key(status));
     all.extend(own_record_problem(status));
-    let silent = status.configured.iter().filter(|_| has_configured_peers);
-    all.extend(silent.filter_map(|peer| never_answered(status, peer)));
+    let has_peers = has_configured_peers(state.desired.config());
+    let silent = status.configured.iter().filter(|_| has_peers);
+    all.extend(silent.filter_map(|peer| never_answered(status, peer, state.has_node())));
     for one_way_peer in &status.one_way {
         let text = format!(
             "this node receives gossip messages from {} ({}), but {} does not receive this node's",
@@ -295,7 +292,7 @@ fn own_record_fix(why: StoreError) -> Option<String> {
     })
 }
 
-fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProblem> {
+fn never_answered(status: &GossipStatus, peer: &PeerStatus, has_node: bool) -> Option<NodeProblem> {
     let waited = peer.since.elapsed();
     let answers = status
         .members
@@ -317,11 +314,9 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
     } else {
         ""
     };
-    let first = if status
-        .nodes
-        .get(&status.me.name)
-        .is_some_and(|it| it.is_joining)
-    {
+    let own_node = status.nodes.get(&status.me.name);
+    let is_waiting = !has_node && own_node.is_some_and(|it| it.is_joining);
+    let first = if is_waiting {
         "; until a peer responds, this node assigns no addresses, unless `peers` lists it too"
     } else {
         ""
@@ -330,7 +325,8 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProble
         "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]{first}",
         peer.port
     );
-    let problem = NodeProblem::minor(Subject::Gossip, text, Some(fix));
+    let mut problem = NodeProblem::minor(Subject::Gossip, text, Some(fix));
+    problem.not_ready = is_waiting;
     Some(problem.with_key(host_and_port(peer)))
 }
 

@@ -12,7 +12,6 @@ use super::objects::object_problems;
 use super::tables::tables;
 use super::{ReportView, datapath_health, encryption, installation};
 use crate::cni::capacity_error;
-use crate::gossip::peers::has_configured_peers;
 use crate::ipcache::PodLookup;
 use crate::kubernetes::host_settings::with_host_settings;
 use crate::kubernetes::node_ip;
@@ -38,9 +37,8 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     all.extend(failsafe_overrides(view));
     all.extend(selected_dns_server(view));
     all.extend(view.gossip.as_ref().and_then(duplicate_name));
-    let named = has_configured_peers(view.config());
     let gossip_status = view.gossip.iter();
-    all.extend(gossip_status.flat_map(|it| super::gossip::problems(it, named)));
+    all.extend(gossip_status.flat_map(|it| super::gossip::problems(it, view.state)));
     let recovered = view.state.desired.recovered();
     all.extend(recovered.map(|(text, fix)| NodeProblem::minor(Subject::Entry, text, Some(fix))));
     all.extend(installation::problems(view));
