@@ -21,6 +21,8 @@ pub(super) enum Step<'a> {
     Services(Arc<Services>),
     Egress(Arc<EgressPlan>),
     Policies(Arc<Policies>),
+    /// Shows the plan so far to the readers of snapshots.
+    Publish(Box<NodePlan>),
     /// Connects and disconnects pods, and replaces the routes. A failure changes nothing.
     PodsAndRoutes(&'a MergedState),
 }
@@ -85,6 +87,10 @@ pub(super) async fn apply<'a>(
     };
     // The reply to a request waits for the reconciler, even if the request repeats another.
     if changes_pods || (has_new_merge && plan.merged.wanted != installed.merged.wanted) {
+        // The status never shows the new routes beside the objects that they have replaced.
+        if !plan.is_change {
+            execute(Step::Publish(Box::new(installed.clone()))).await?;
+        }
         execute(Step::PodsAndRoutes(&plan.merged.wanted)).await?;
     }
     if has_new_merge {

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use super::Orchestrator;
 use super::apply::{Step, apply};
+use super::plan::NodePlan;
 use crate::state::desired::DesiredState;
 
 impl Orchestrator {
@@ -12,7 +13,7 @@ impl Orchestrator {
     /// use, and the next call tries again.
     pub(super) async fn sync(&mut self) {
         let error = self.plan_and_apply().await.err();
-        self.publish(error.map(|it| format!("{it:#}").into()));
+        self.publish(&self.installed, error.map(|it| format!("{it:#}").into()));
     }
 
     /// Replaces the desired state.
@@ -26,7 +27,7 @@ impl Orchestrator {
         self.inputs.next = None;
         if result.is_ok() {
             self.inputs.desired = change;
-            self.publish(None);
+            self.publish(&self.installed, None);
         } else {
             let config = self.inputs.desired.config();
             self.announcer.reannounce(config).await;
@@ -83,6 +84,10 @@ impl Orchestrator {
                 });
                 let _ = self.agent.set_policies(ruleset.await).await;
             }
+            Step::Publish(plan) => {
+                let problem = self.published.borrow().problem.clone();
+                self.publish(&plan, problem);
+            }
             Step::PodsAndRoutes(wanted) => {
                 let routes = wanted.routes.clone();
                 self.agent
@@ -93,16 +98,16 @@ impl Orchestrator {
         Ok(())
     }
 
-    /// Publishes a snapshot of the installed plan, unless the last snapshot shows it. `problem` is
+    /// Publishes a snapshot of `plan`, unless the last snapshot shows it. `problem` is
     /// the reason why the routes are outdated.
-    fn publish(&self, problem: Option<Arc<str>>) {
+    fn publish(&self, plan: &NodePlan, problem: Option<Arc<str>>) {
         if let Some(gossip) = &self.gossip {
-            gossip.set_allowed_addresses(&self.installed.merged.gossip_addresses);
+            gossip.set_allowed_addresses(&plan.merged.gossip_addresses);
         }
         self.published.send_if_modified(|state| {
             if state.problem == problem
                 && Arc::ptr_eq(&state.desired, &self.inputs.desired)
-                && state.plan.is_same_for_readers(&self.installed)
+                && state.plan.is_same_for_readers(plan)
             {
                 return false;
             }
@@ -110,8 +115,8 @@ impl Orchestrator {
                 tracing::error!("updates from other nodes are not being applied: {why}");
             }
             state.desired = Arc::clone(&self.inputs.desired);
-            state.plan = Arc::new(self.installed.clone());
-            state.has_had_node_route |= self.installed.merged.has_node_route();
+            state.plan = Arc::new(plan.clone());
+            state.has_had_node_route |= plan.merged.has_node_route();
             state.problem = problem;
             true
         });

@@ -97,6 +97,7 @@ fn describe(step: &Step<'_>) -> Option<String> {
         Step::Services(_) => ("services", Vec::new()),
         Step::Egress(rules) => ("egress", rules.pods.keys().copied().collect()),
         Step::Policies(policies) => ("policies", policies.isolated.keys().copied().collect()),
+        Step::Publish(_) => ("publish", Vec::new()),
         Step::PodsAndRoutes(wanted) => {
             let addresses = wanted.interfaces.iter().flat_map(|it| it.addresses.clone());
             ("connect", addresses.collect())
@@ -221,9 +222,9 @@ fn rejected_routes_are_retried_and_delay_nothing_else() {
     node.state.inputs.cluster = Some(objects(&format!("{POLICIES}{SERVICE}")));
     assert_eq!(
         node.sync(Some("connect")),
-        "advertise 2, services, connect 2"
+        "advertise 2, services, publish, connect 2"
     );
-    assert_eq!(node.sync(None), "connect 2");
+    assert_eq!(node.sync(None), "publish, connect 2");
     assert_eq!(node.state.installed.merged.wanted.routes.len(), 1);
 }
 
