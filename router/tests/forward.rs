@@ -13,8 +13,8 @@ use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::icmp::IcmpError;
 use viaduct_fib::{FibReader, InterfaceId};
 use viaduct_router::{
-    DEFAULT_NETWORK, DropReason, Exception, Frame, Tick, Verdict, WorkerState, forward,
-    reply_with_icmp_error,
+    DEFAULT_NETWORK, DropReason, Exception, Frame, HandoffPair, Tick, Verdict, WorkerState,
+    forward, reply_with_icmp_error,
 };
 
 thread_local! {
@@ -289,4 +289,19 @@ proptest! {
             prop_assert!(frame.start() + frame.len() <= size);
         }
     }
+}
+
+#[test]
+fn hand_offs_between_workers_do_not_allocate() {
+    let mut pair = HandoffPair::new().unwrap();
+    let packets = [vec![1; 60], vec![2; 9000]];
+    let mut frames = [vec![0; 60], vec![0; 9000]];
+    let before = CALLS.with(Cell::get);
+    // There are more rounds than buffers, so the buffers must be reused.
+    for _ in 0..2000 {
+        let rooms = frames.iter_mut().map(Vec::as_mut_slice);
+        assert_eq!(pair.pass(packets.iter().map(Vec::as_slice), rooms), 2);
+    }
+    assert_eq!(CALLS.with(Cell::get), before);
+    assert_eq!(frames, packets);
 }
