@@ -373,7 +373,11 @@ fn the_fallback_to_tc_logs_its_reason() {
     let a = bed.node(1, 2);
     let web = bed.pod(&a, "web", 2);
     a.namespace.run("ethtool -L eth0 rx 1");
-    let agent = bed.agent_with(&a, &[&web], &[], &xdp_setup());
+    let setup = AgentSetup {
+        underlay: "xdp = 'native'",
+        ..xdp_setup()
+    };
+    let agent = bed.agent_with(&a, &[&web], &[], &setup);
     let log = agent.log();
     let line = log
         .lines()
