@@ -60,6 +60,11 @@ impl OffloadRig {
         let setup = AgentSetup {
             attach_mode: Some(attach_mode),
             workers: LONG_HEARTBEAT,
+            // Generic XDP cannot read a veth's offloaded VLAN tags.
+            underlay: match attach_mode {
+                TestAttachMode::AfXdp => "xdp = 'native'",
+                _ => "",
+            },
             ..AgentSetup::default()
         };
         let peers = [(9, vtep_mac(9))];
