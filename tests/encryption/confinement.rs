@@ -136,7 +136,7 @@ fn pair_without_dnat(mode: &str) -> (NodePair, Wire) {
 
 #[test]
 fn packets_for_a_service_do_not_leave_through_the_underlay_without_dnat() {
-    let (pair, wire) = pair_without_dnat("tc");
+    let (pair, wire) = pair_without_dnat("fast_path = false");
     let (agent, pod) = (&pair.agents[0], &pair.pods[0].namespace);
     wire.take_plaintext();
     let before = status(agent).drops["not-encrypted"];
