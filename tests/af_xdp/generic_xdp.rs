@@ -17,7 +17,8 @@ fn assert_workers_forward(commands: &[&str]) {
         ]);
         host.ip(commands);
         let address = format!("address add 192.0.2.{}/24 dev eth0", node.n);
-        host.ip(&["link set phys0 up", &address, "link set eth0 up"]);
+        // Otherwise the NIC also answers ARP requests, and packets to its MAC bypass `eth0`.
+        host.ip(&["link set phys0 arp off up", &address, "link set eth0 up"]);
     };
     let setup = AgentSetup {
         underlay: "xdp = 'generic'",
