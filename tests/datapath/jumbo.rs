@@ -173,14 +173,16 @@ fn bandwidth_limits_apply_to_jumbo_packets() {
     web.add_host_routes(&pair.nodes[0]);
     far.add_host_routes(&pair.nodes[1]);
     let interface = "interface = \"veth-web\"";
-    for key in ["egress_rate", "ingress_rate"] {
+    // The limit applies to the requests. Queued replies would fill the kernel's small ICMP socket.
+    for (key, from, to) in [("egress_rate", web, far), ("ingress_rate", far, web)] {
         let limit = format!("{interface}\n{key} = 800000");
         pair.agents[0].reload(|text| text.replace(interface, &limit));
         far.namespace.await_ping(&web.v4());
         // These 14 packets fit in the queue. They need 1.1 seconds, less the burst.
         let start = std::time::Instant::now();
-        let at_once = ["-M", "do", "-l", "14"];
-        assert_eq!(far.namespace.ping_with(&at_once, &web.v4(), 14, 8000), 14);
+        let at_once = ["-M", "do", "-S", "400000"];
+        let replies = from.namespace.ping_with(&at_once, &to.v4(), 14, 8000);
+        assert_eq!(replies, 14, "{key}");
         assert!(start.elapsed().as_millis() > 800, "{key}");
         pair.agents[0].reload(|text| text.replace(&limit, interface));
     }
