@@ -96,15 +96,8 @@ fn the_example_values_of_the_reference_are_valid() {
             !instead.iter().any(|key| line.starts_with(key))
         })
         .collect();
-    let parse = |omitted: &[&str]| {
-        let is_kept = |line: &&str| !omitted.iter().any(|it| line.starts_with(it));
-        let lines: Vec<_> = everything.iter().copied().filter(is_kept).collect();
-        Config::parse(&lines.join("\n"), "reference")
-    };
-    // XDP on the underlay conflicts with encryption, and with nothing else.
-    let errors = parse(&[]).expect_err("a conflict");
-    assert_eq!(errors.iter().len(), 1, "{errors}");
-    let config = parse(&["hook = ", "xdp = ", "queues = "]).unwrap_or_else(|it| panic!("{it}"));
+    let config = Config::parse(&everything.join("\n"), "reference");
+    let config = config.unwrap_or_else(|it| panic!("{it}"));
     assert!(config.encryption.is_some());
     assert_eq!(config.networks[0].vtep_mac, derive_vtep_mac("node-a", 1));
     assert_eq!(config.workers.cpus, Some(vec![1]));

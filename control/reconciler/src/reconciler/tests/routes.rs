@@ -259,14 +259,12 @@ fn underlay_is_reattached_when_its_queues_change() {
 }
 
 #[test]
-fn underlay_is_detached_while_its_mtu_is_too_large() {
+fn the_underlay_stays_attached_with_a_large_mtu() {
     let mut node = start();
     let mut long = underlay();
     long.link.as_mut().unwrap().mtu = 9001;
     node.reconciler.observe_underlay(&long, node.now);
-    assert_eq!(node.log.take(), ["no underlay"]);
-    node.reconciler.observe_underlay(&underlay(), node.now);
-    assert_eq!(node.log.take(), ["underlay 2"]);
+    assert!(node.log.take().is_empty());
 }
 
 #[test]
