@@ -1,11 +1,14 @@
 //! Checks that nodes which did not see a second claim still refuse it.
 
 use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, CLUSTER, Node, TestAgent, Testbed, local_api_config, pod_prefixes, wait_for,
+    AgentSetup, CLUSTER, Node, TestAgent, Testbed, local_api_config, pod_prefixes, vtep_mac,
+    wait_for,
 };
 
 const KEYS: &str = "policies = true\nservices = true\nexternal_ips = true\n";
@@ -70,34 +73,78 @@ fn start(bed: &Testbed, node: &Node, more: &str) -> TestAgent {
     bed.agent_with(node, &[], &[], &setup)
 }
 
+fn node_object(bed: &Testbed, n: u8) -> Value {
+    let metadata =
+        json!({ "name": bed.node_name(n), "creationTimestamp": format!("200{n}-01-01T00:00:00Z") });
+    json!({ "nodes": [{ "metadata": metadata, "spec": { "podCIDRs": pod_prefixes(n) } }] })
+}
+
+/// Returns the `[kubernetes]` table for an API server on the first node.
+fn api_config(bed: &Testbed) -> String {
+    let table = local_api_config(bed.directory.path());
+    let kubeconfig = bed.directory.path().join("kubeconfig");
+    let text = fs::read_to_string(&kubeconfig).expect("a kubeconfig");
+    fs::write(&kubeconfig, text.replace("127.0.0.1", "192.0.2.1")).expect("written");
+    table
+}
+
+/// Reads an annotation of the Node `name`.
+fn annotation(client: &Node, name: &str, key: &str) -> Value {
+    let url = format!("http://192.0.2.1:6443/api/v1/nodes/{name}");
+    let (_, text) = client.namespace.curl(&[&url]).expect("a response");
+    let node: Value = serde_json::from_str(&text).expect("a Node");
+    node["metadata"]["annotations"][key].clone()
+}
+
+#[test]
+fn an_older_node_advertises_no_mac_that_another_has() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let mut api = (nodes[0].namespace).api_server_at("192.0.2.1", &node_object(&bed, 1));
+    api.apply(&node_object(&bed, 2));
+    let more = api_config(&bed);
+    let [mut older, mut holder] = nodes.each_ref().map(|it| start(&bed, it, &more));
+    older.await_routes(&[2]);
+    holder.await_routes(&[1]);
+    let advertises = |n: u8| {
+        let vtep = annotation(&nodes[0], &bed.node_name(1), "viaduct/vtep");
+        vtep.to_string().contains(&vtep_mac(n))
+    };
+    let change_mac = |agent: &mut TestAgent, from: u8, to: u8| {
+        agent.stop();
+        agent.edit_config(&vtep_mac(from), &vtep_mac(to));
+        agent.start();
+    };
+    change_mac(&mut older, 1, 2);
+    wait_for("the conflict", || {
+        older.problems_text().contains("it is this node's own")
+    });
+    // The agent compares its Node every second.
+    sleep(Duration::from_secs(3));
+    assert!(advertises(1));
+
+    change_mac(&mut holder, 2, 3);
+    wait_for("the released MAC", || advertises(2));
+}
+
 #[test]
 fn a_node_that_joins_refuses_what_the_others_refuse() {
     let mut bed = Testbed::new();
     let [first, late] = [1, 2].map(|n| bed.node(n, 1));
-    let node_object = |n: u8| {
-        let spec = json!({ "podCIDRs": pod_prefixes(n) });
-        json!({ "nodes": [{ "metadata": { "name": bed.node_name(n) }, "spec": spec }] })
-    };
-    let mut api = first.namespace.api_server_at("192.0.2.1", &node_object(1));
+    let mut api = first
+        .namespace
+        .api_server_at("192.0.2.1", &node_object(&bed, 1));
     api.apply(&objects(false));
-    let more = local_api_config(bed.directory.path()) + KEYS;
-    let kubeconfig = bed.directory.path().join("kubeconfig");
-    let text = fs::read_to_string(&kubeconfig).expect("a kubeconfig");
-    fs::write(&kubeconfig, text.replace("127.0.0.1", "192.0.2.1")).expect("written");
+    let more = api_config(&bed) + KEYS;
     let witness = start(&bed, &first, &more);
     await_refused(&witness, &[]);
     api.apply(&objects(true));
     await_refused(&witness, &EDITED);
 
-    let listed = |n: u8| {
-        let url = format!("http://192.0.2.1:6443/api/v1/nodes/{}", bed.node_name(n));
-        let (_, text) = first.namespace.curl(&[&url]).expect("a response");
-        let node: Value = serde_json::from_str(&text).expect("a Node");
-        node["metadata"]["annotations"]["viaduct/refusals"].clone()
-    };
+    let listed = |n: u8| annotation(&first, &bed.node_name(n), "viaduct/refusals");
     let both = format!("version 1\nNetworkPolicy shop/old\nshop/old {CONTESTED}\n");
     wait_for("the first node's list", || listed(1) == both);
-    api.apply(&node_object(2));
+    api.apply(&node_object(&bed, 2));
     let joined = start(&bed, &late, &more);
     wait_for("the second node's list", || !listed(2).is_null());
     assert_eq!(listed(2), both);

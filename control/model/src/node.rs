@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use viaduct_ir::NodeIps;
 
-use crate::object::InvalidField;
+use crate::object::{InvalidField, Objects};
 use crate::selector::Labels;
 use crate::vtep::Vtep;
 
@@ -67,5 +67,27 @@ impl Node {
     pub fn ips(&self) -> NodeIps<'_> {
         let announced = self.vtep.as_ref().map_or(&[][..], |it| &it.addresses);
         NodeIps::of_object(announced, &self.addresses, &self.external_addresses)
+    }
+}
+
+impl Vtep {
+    /// Returns whether the Node `name` would take a MAC or a WireGuard key from another of the
+    /// `nodes` by advertising this VTEP. The older Node wins such a conflict on a new node.
+    pub fn would_displace(&self, name: &str, nodes: &Objects<String, Node>) -> bool {
+        let shared_with = |node: &Node| {
+            node.vtep.as_ref().map_or([false; 3], |it| {
+                let has_key = it.wireguard_key.is_some() && it.wireguard_key == self.wireguard_key;
+                [it.mac == self.mac, it.mac6 == self.mac6, has_key]
+            })
+        };
+        let Some(own) = nodes.get(name) else {
+            return false;
+        };
+        let held = shared_with(own);
+        let mut younger = nodes.values().filter(|it| it.created >= own.created);
+        younger.any(|node| {
+            let mut claims = shared_with(node).into_iter().zip(held);
+            claims.any(|(is_shared, is_held)| is_shared && !is_held)
+        })
     }
 }

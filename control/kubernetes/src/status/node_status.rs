@@ -88,7 +88,9 @@ pub(crate) async fn sync_node_status(
 ) {
     let params = PatchParams::default();
     loop {
-        let wanted = desired.borrow_and_update().clone();
+        let mut wanted = desired.borrow_and_update().clone();
+        // The first holder keeps its MAC and key. The agent reports the conflict.
+        (wanted.vtep).take_if(|vtep| store.with(|it| vtep.would_displace(node, &it.nodes)));
         let missing = store.node(node).map(|object| wanted.node_patches(&object));
         let mut wait = POLL_INTERVAL;
         for change in missing.iter().flatten() {
