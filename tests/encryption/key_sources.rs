@@ -131,3 +131,43 @@ fn a_key_copied_into_an_annotation_takes_nothing_after_a_restart() {
         }
     }
 }
+
+#[test]
+fn a_new_node_refuses_the_key_that_the_witnesses_refuse() {
+    for (copier, holder) in [(2, 3), (3, 2)] {
+        let mut bed = Testbed::new();
+        let node = bed.node(1, 1);
+        let shared = key(holder).public_key();
+        let refusals = format!(
+            "annotations:\n    viaduct/refusals: \"version 1\\n{} {shared}\"\n",
+            bed.node_name(copier)
+        );
+        let ready = "status:\n  conditions: [{type: NetworkUnavailable, status: 'False'}]\n";
+        let field = format!("\"wireguard_key\":\"{shared}\",\"mac\"");
+        for n in 1..=3 {
+            let mut object = bed.dual_stack_node(n, VtepAnnotation::Viaduct);
+            if n != 1 {
+                object = object.replace("\"mac\"", &field);
+            }
+            if n == holder {
+                object = object
+                    .replace("annotations:\n", &refusals)
+                    .replace("status:\n", ready);
+            }
+            bed.manifest(&format!("{n}.yaml"), &object);
+        }
+        install_key(&bed, 1);
+        let kubernetes = format!(
+            "[kubernetes]\nmanifests = '{}'\n",
+            bed.manifests().display()
+        );
+        let setup = AgentSetup {
+            more: &(kubernetes + &table(&bed, "")),
+            ..fast_path()
+        };
+        let observer = bed.agent_with(&node, &[], &[], &setup);
+        wait_for("the key to stay with its holder", || {
+            holders(&observer, holder) == [bed.node_name(holder)]
+        });
+    }
+}

@@ -37,10 +37,12 @@ impl Cluster {
         all
     }
 
-    /// Returns the refusals that `node` must publish, given the `addresses` that it has refused.
+    /// Returns the refusals that `node` must publish, given the WireGuard `keys` and the
+    /// `addresses` that it has refused. An entry of `keys` is `NODE KEY`.
     pub fn refusals_to_publish(
         &self,
         node: &str,
+        keys: &[String],
         addresses: &BTreeSet<(ObjectName, IpAddr)>,
     ) -> BTreeSet<String> {
         if !self.witnesses().iter().any(|(name, _)| *name == node) {
@@ -60,8 +62,8 @@ impl Cluster {
             *turn += 1;
         }
         all.sort_by_key(|(turn, _)| *turn);
-        let first = all.into_iter().take(MAX_REFUSALS);
-        first.map(|(_, refusal)| refusal).collect()
+        let all = all.into_iter().map(|(_, refusal)| refusal);
+        keys.iter().cloned().chain(all).take(MAX_REFUSALS).collect()
     }
 
     /// Returns the refusals that most witnesses list.

@@ -228,10 +228,16 @@ impl Plan {
                 key.map_or_else(|| inputs.advertised_key(origin), Ok),
             );
         }
+        let witnessed = inputs.cluster.as_ref().map(|it| it.witnessed_refusals());
+        // No other kind of refusal starts with a node's name.
+        let copiers: BTreeSet<&str> = (witnessed.iter().flatten())
+            .filter_map(|it| Some(it.split_once(' ')?.0))
+            .collect();
         plan.reject_shared_keys(self, refused, own_key, |name| {
             let node = inputs.cluster.as_ref().and_then(|it| it.nodes.get(name));
             let peer = inputs.gossip.as_ref().and_then(|it| it.get(name));
             (
+                copiers.contains(name),
                 node.is_none(),
                 node.map(|it| it.created),
                 peer.map(|it| it.first_held),

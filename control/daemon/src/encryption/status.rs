@@ -19,6 +19,8 @@ pub(crate) struct EncryptionStatus {
     pub(crate) faults: Vec<String>,
     /// This node's hostPorts that some other nodes cannot learn.
     pub(crate) unknown_host_ports: Vec<u16>,
+    /// `NAME KEY` for each node that advertises another node's key.
+    pub(crate) copied_keys: Vec<String>,
 }
 
 /// The encryption of the traffic to one node.
@@ -70,6 +72,7 @@ impl EncryptionStatus {
             nodes: nodes.collect(),
             faults,
             unknown_host_ports: datapath.plan.unknown_host_ports.clone(),
+            copied_keys: datapath.plan.copied_keys.iter().cloned().collect(),
         }
     }
 }

@@ -131,8 +131,13 @@ async fn publish_status(
         let balanced = handler.features.balancing.borrow().balanced.clone();
         let state = handler.orchestrator.state();
         let node = &state.desired.config().node.name;
+        let encryption = handler.encryption.status();
+        let keys = encryption.map_or_else(Vec::new, |it| it.copied_keys.clone());
         let synced = state.cluster.as_ref().filter(|it| it.synced);
-        let refusals = synced.map(|it| it.cluster.refusals_to_publish(node, &state.assigned.lost));
+        let refusals = synced.map(|it| {
+            it.cluster
+                .refusals_to_publish(node, &keys, &state.assigned.lost)
+        });
         // The snapshot must not outlive the pause.
         drop(state);
         own.send_if_modified(|current| {

@@ -190,7 +190,11 @@ fn a_node_without_history_follows_most_witnesses() {
             [format!("NetworkPolicy a/{expected}")],
             "{nodes}"
         );
-        let publishes = |it: &&String| !result.refusals_to_publish(it, &BTreeSet::new()).is_empty();
+        let publishes = |it: &&String| {
+            !result
+                .refusals_to_publish(it, &[], &BTreeSet::new())
+                .is_empty()
+        };
         let ready = nodes.chars().filter(|it| *it != 'd').count();
         assert_eq!(result.nodes.keys().filter(publishes).count(), ready.min(3));
     }
