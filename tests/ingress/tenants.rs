@@ -362,3 +362,15 @@ fn an_auth_url_through_the_proxy_passes_no_foreign_allowlist() {
         [200, 403, 200]
     );
 }
+
+#[test]
+fn the_proxy_leaves_the_reports_on_policies_to_the_agent() {
+    let objects = "{apiVersion: cilium.io/v2, kind: CiliumEgressGatewayPolicy, metadata: {name: out}}\n---\n\
+        {apiVersion: v1, kind: Endpoints, metadata: {name: old, namespace: shop}}\n";
+    let site = site(&[], objects, "");
+    let problems = routes(&site).source_problems;
+    assert!(
+        matches!(&problems[..], [it] if it.contains("Endpoints shop/old")),
+        "{problems:?}"
+    );
+}

@@ -210,6 +210,11 @@ fn manifest_state(
     let mut state = manifests.state();
     if let Some(web) = &scope.web {
         web.restrict(&mut state.cluster);
+        // The agent reports the policies. The proxy reads them as if they were turned off.
+        let others = state.object_problems.iter().filter(|it| {
+            !it.object.kind.ends_with("NetworkPolicy") && !it.object.kind.starts_with("Cilium")
+        });
+        state.object_problems = others.cloned().collect();
     }
     admission.apply(Arc::make_mut(&mut state.cluster));
     state
