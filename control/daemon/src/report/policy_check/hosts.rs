@@ -125,9 +125,13 @@ fn named_ports(rules: [Option<&DirectionRules>; 2]) -> Vec<PolicyPortRange> {
             last: next.map_or(u16::MAX, |it| it.1 - 1),
         }
     });
-    let is_named = |range: &PolicyPortRange| {
-        (named.iter())
-            .any(|it| it.protocol == range.protocol && it.numbers().contains(&range.first))
+    let has = |protocol: Protocol, port: u16| {
+        (named.iter()).any(|it| it.protocol == protocol && it.numbers().contains(&port))
+    };
+    // A rule for all ports of nodes is compiled as the ranges around the DNS port.
+    let is_named = |it: &PolicyPortRange| {
+        has(it.protocol, it.first)
+            || (it.first == 53 && has(it.protocol, 52) && has(it.protocol, 54))
     };
     ranges.filter(is_named).take(MAX_SAMPLES).collect()
 }
@@ -168,5 +172,32 @@ fn group(name: String) -> PodGroup {
         name: Some(name),
         pod: String::new(),
         pods: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use viaduct_ir::{PolicyAction, RuleMatch};
+
+    use super::*;
+
+    #[test]
+    fn the_dns_port_between_two_named_ranges_is_compared() {
+        let sctp = |first, last| PolicyPortRange {
+            protocol: Protocol::Sctp,
+            first,
+            last,
+        };
+        let around_dns = RuleMatch {
+            ports: Some(vec![sctp(0, 52), sctp(54, u16::MAX)]),
+            ..RuleMatch::default()
+        };
+        let rules = DirectionRules {
+            regular: vec![(PolicyAction::Accept, around_dns)],
+            ..DirectionRules::default()
+        };
+        let mut ports = named_ports([None, Some(&rules)]);
+        ports.retain(|it| it.protocol == Protocol::Sctp);
+        assert_eq!(ports, [sctp(1, 52), sctp(53, 53), sctp(54, u16::MAX)]);
     }
 }
