@@ -52,18 +52,17 @@ impl Engine {
     /// Ranks each claim that `claimant` has just made or backdated behind those that this node saw
     /// earlier.
     pub(super) fn dispute_backdated_claims(&mut self, claimant: &str, now: Duration) {
-        let me = self.member().name.clone();
-        let mut has_changed = claimant == me;
+        if claimant == self.member().name {
+            return self.schedule_review(now);
+        }
+        let mut has_changed = false;
         for claim in self.claims_of(claimant) {
             let last = (self.claim_history).swap_timestamp(claimant, claim.key(), claim.since);
             has_changed |= last.is_some_and(|it| it != claim.since);
             if last.is_none_or(|it| it <= claim.since) || self.own.is_none() {
                 continue;
             }
-            let mut earlier = self.claims_of(&me);
-            earlier.retain(|it| {
-                overlap(claim.key(), it.key()) && !self.own_claims.is_unchecked(it.key())
-            });
+            let mut earlier = Vec::new();
             for (holder, key) in self.claim_history.predecessors(claimant, claim.key()) {
                 if !self.liveness.is_stale(holder) {
                     earlier.extend(

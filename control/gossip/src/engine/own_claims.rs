@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::parts::Announcement;
 use super::{ABSENCE_WINDOW, Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
-use crate::claims::{ClaimKey, overlap};
+use crate::claims::{ClaimKey, ObservationTime, overlap};
 use crate::node::TAKE_OVER;
 use crate::wire::AbsenceVote;
 
@@ -113,11 +113,6 @@ impl OwnClaims {
     fn is_forgotten(&self) -> bool {
         self.absence == Some(AbsenceVote::Forgotten)
     }
-
-    /// Returns whether the claim `key` is new, and has not yet been compared with the peers' claims.
-    pub(super) fn is_unchecked(&self, key: ClaimKey) -> bool {
-        self.pending.get(&key) == Some(&true)
-    }
 }
 
 impl Engine {
@@ -166,6 +161,23 @@ impl Engine {
         if last {
             self.own_claims.pending.clear();
             self.own_claims.absence = None;
+            self.establish_claims(now);
+        }
+    }
+
+    /// Enters this node's claims in the history, ahead of all later ones, if a peer has had time to
+    /// see them. A claim that no peer has seen gives this node no right to dispute another.
+    fn establish_claims(&mut self, now: Duration) {
+        let head = self.store.head(&self.membership.me().name);
+        if let Some(head) = head.filter(|_| self.membership.count() > 0) {
+            let record = self.store.merged_record(head);
+            let at = ObservationTime {
+                bootstrapping: true,
+                ..self.observation_time(now)
+            };
+            self.claim_history.observe(&record, at);
+            // The event makes the transport persist the history.
+            self.events.push(GossipEvent::Record(record.id()));
         }
     }
 

@@ -249,3 +249,26 @@ fn spoofed_ballots_take_nothing() {
     let of = [(holder, PREFIX), (liar, PREFIX)];
     run_asserting_owner(&mut net, 60, &[0, 1, 2], &of, holder);
 }
+
+/// Each node starts with the prefix while it is cut off. The later one keeps restarting, so its
+/// claim grows old, and it never finds its peer stale.
+#[test]
+fn two_nodes_that_claim_a_prefix_apart_agree_on_the_earlier_one() {
+    for seed in 0..seeds(SEEDS) {
+        for (first, later) in [(0, 1), (1, 0)] {
+            let mut net = settled(2, seed);
+            net.sides[1] = 1;
+            for node in [first, later] {
+                net.kill(node);
+                net.claim(node, PREFIX);
+                net.start(node, 0);
+                net.run(secs(20));
+            }
+            restart(&mut net, &[later; 7]);
+            net.sides.fill(0);
+            net.run(secs(90));
+            let of = [(first, PREFIX), (later, PREFIX)];
+            run_asserting_owner(&mut net, 60, &[0, 1], &of, first);
+        }
+    }
+}
