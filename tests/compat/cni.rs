@@ -28,6 +28,8 @@ const MESSAGES: &[&str] = &["error", "msg"];
 /// the replies with the recorded ones.
 pub(super) fn old_plugin(release: &Release) {
     let mut agent = CompatAgent::prepare(release, "node-a");
+    // An old plugin runs on an upgraded node, which needs no peer for the prefixes that it has held.
+    agent.install("claims", release.text("node-a/node-a.claims"));
     agent.start();
     let mut containers = BTreeMap::new();
     for file in release.files("cni/call-") {
