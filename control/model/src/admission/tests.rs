@@ -335,7 +335,7 @@ fn a_namespace_cannot_crowd_out_the_refusals_of_another() {
     let address = Ipv4Addr::new(192, 0, 2, 9).into();
     let noise = (0..600).map(|it| name("a", &it.to_string()));
     let refused = noise.chain([name("b", "web")]).map(|it| (it, address));
-    let published = cluster.refusals_to_publish("witness", &refused.collect());
+    let published = cluster.refusals_to_publish("witness", &[], &refused.collect());
     assert_eq!(published.len(), 500);
     assert!(published.contains("b/web 192.0.2.9"));
 }
