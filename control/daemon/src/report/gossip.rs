@@ -18,7 +18,7 @@ use crate::problem::{NodeProblem, Subject};
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds the reply to `viaduct peers`: all known nodes, and the announcements that were rejected.
-pub(crate) fn peers(status: &GossipStatus, state: &StateSnapshot) -> Peers {
+pub(crate) fn peers(status: &GossipStatus, snapshot: &StateSnapshot) -> Peers {
     let now = Instant::now();
     let peer = |node: &GossipNodeState| {
         let record = &node.record;
@@ -46,7 +46,7 @@ pub(crate) fn peers(status: &GossipStatus, state: &StateSnapshot) -> Peers {
             address,
             prefixes,
             age_s: Some(now.saturating_duration_since(node.since).as_secs()),
-            used: state.merged.has_route_from(&record.name),
+            used: snapshot.merged.has_route_from(&record.name),
             encryption: None,
             details: Some(PeerDetails::Gossip {
                 incarnation: record.version.incarnation,
@@ -57,7 +57,7 @@ pub(crate) fn peers(status: &GossipStatus, state: &StateSnapshot) -> Peers {
     };
     let mut peers: Vec<Peer> = status.nodes.values().map(|node| peer(node)).collect();
     peers.sort_by(|a, b| a.node.cmp(&b.node));
-    let problems = problems(status, state);
+    let problems = problems(status, snapshot);
     let mut descriptions = BTreeMap::new();
     let mut count_entry = |label: &str, reason: String, count: u64| {
         descriptions.insert(label.to_owned(), sentence(&reason));
@@ -74,7 +74,7 @@ pub(crate) fn peers(status: &GossipStatus, state: &StateSnapshot) -> Peers {
         peers,
         problems: problems.into_iter().map(Into::into).collect(),
         configured: configured(status),
-        rejected: state.merged.refused.iter().map(rejection).collect(),
+        rejected: snapshot.merged.refused.iter().map(rejection).collect(),
         rejected_datagrams,
         rejected_records,
         descriptions,

@@ -341,7 +341,7 @@ async fn publish(
     let enforces = scope.policies == PolicyUse::Enforce;
     let mut cache = file.map(CacheFile::new);
     let mut admission = Admission::resume(Cluster::clone(&state.borrow().cluster));
-    let mut witnesses = None;
+    let mut counted_nodes = None;
     let mut followed = BTreeSet::new();
     let mut publish_at = Instant::now();
     let mut config_maps_due = None;
@@ -364,8 +364,9 @@ async fn publish(
         let mut cluster = store.snapshot(&last.cluster);
         cluster.cilium.is_watched = scope.cilium_policies;
         cluster.egress.is_watched = scope.egress_gateways;
-        if store.pending_lists.borrow().is_empty() && witnesses.as_ref() != Some(&cluster.nodes) {
-            witnesses = Some(cluster.nodes.clone());
+        if store.pending_lists.borrow().is_empty() && counted_nodes.as_ref() != Some(&cluster.nodes)
+        {
+            counted_nodes = Some(cluster.nodes.clone());
             let witnessed = cluster.witnessed_refusals();
             if witnessed != followed {
                 admission.follow(&cluster, &witnessed);
