@@ -142,7 +142,7 @@ spec:
       volumes:
         - name: config
           configMap:
-            name: viaduct
+            name: viaduct-config
         # The token for which scrapers get the names of pods: docs/monitoring.md.
         - name: metrics
           secret:

@@ -77,7 +77,7 @@ spec:
       volumes:
         - name: config
           configMap:
-            name: viaduct
+            name: viaduct-config
         # The token for which scrapers get the names of Ingresses: docs/monitoring.md.
         - name: metrics
           secret:

@@ -15,7 +15,8 @@ resources:
   #- gateway.yaml
 configMapGenerator:
   # Editing viaduct.toml renames the ConfigMap, which starts a rolling restart of the agents.
-  - name: viaduct
+  # Kustomize also rewrites this name in `resourceNames`, so it must differ from the IngressClass's.
+  - name: viaduct-config
     namespace: viaduct
     files:
       - viaduct.toml

@@ -158,7 +158,8 @@ def kustomize(*patches, everything=True):
         (folder / "kustomization.yaml").write_text(text)
         (folder / "viaduct.toml").write_text(config)
         # The ConfigMap's name has a hash, where the chart has an annotation.
-        return parse(re.sub(r"name: viaduct-[b-z2-9]{10}$", "name: viaduct", kubectl("kustomize", folder), flags=re.M))
+        hashed = r"name: viaduct-config-[b-z2-9]{10}$"
+        return parse(re.sub(hashed, "name: viaduct", kubectl("kustomize", folder), flags=re.M))
 
 
 def permissions(objects, account):
