@@ -312,7 +312,6 @@ fn a_new_host_assigns_no_address_until_it_has_heard_its_peers() {
     let (_, why) = Runtime::new(&newcomer).call("ADD", &late).failed();
     assert!(why.contains("no gossip peer responds"), "{why}");
     let (_, status) = newcomer.command("status");
-    assert!(status.starts_with("NOT READY"), "{status}");
     assert!(status.contains("assigns no addresses"), "{status}");
     host.run("nft delete table inet cut");
     let (_, why) = Runtime::new(&newcomer).call("ADD", &late).failed();

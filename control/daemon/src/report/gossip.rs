@@ -325,8 +325,8 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus, has_node: bool) -> O
         "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]{first}",
         peer.port
     );
-    let mut problem = NodeProblem::minor(Subject::Gossip, text, Some(fix));
-    problem.not_ready = is_waiting;
+    // It is minor, because one misconfigured seed must not keep this node unready.
+    let problem = NodeProblem::minor(Subject::Gossip, text, Some(fix));
     Some(problem.with_key(host_and_port(peer)))
 }
 
