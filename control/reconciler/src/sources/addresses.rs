@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use viaduct_config::derive_vtep_mac;
 use viaduct_encap::MacAddr;
 use viaduct_gossip::NetworkPart;
 
@@ -62,19 +63,29 @@ fn oldest_claim(node: &NodeAnnouncement) -> u64 {
     ages.min().unwrap_or(u64::MAX)
 }
 
-/// Returns the sort key of nodes that have the same VTEP MAC. The lowest key keeps it. `listed` names
-/// the nodes that have a Node object, whose age no member can forge.
-fn mac_rank<'a>(node: &'a NodeAnnouncement, listed: &BTreeSet<&str>) -> (bool, bool, u64, &'a str) {
-    let name = node.name();
-    (
-        node.overdue,
-        !listed.contains(name),
-        oldest_claim(node),
-        name,
-    )
-}
-
 impl<'a> Merger<'a> {
+    /// Returns the sort key of nodes that have the same VTEP MAC. The lowest key keeps it. No member
+    /// can forge the default MAC, which derives from the node's name, or the age of a Node object.
+    /// `listed` names the nodes that have one.
+    fn mac_rank<'n>(
+        &self,
+        node: &'n NodeAnnouncement,
+        listed: &BTreeSet<&str>,
+    ) -> (bool, bool, bool, u64, &'n str) {
+        let name = node.name();
+        let is_local = |vni| self.sources.networks.iter().any(|it| it.vni.get() == vni);
+        let has_chosen_mac = node.record.networks().iter().any(|it| {
+            is_local(it.vni) && [it.mac, it.mac6] != [derive_vtep_mac(name, it.vni).0; 2]
+        });
+        (
+            node.overdue,
+            has_chosen_mac,
+            !listed.contains(name),
+            oldest_claim(node),
+            name,
+        )
+    }
+
     /// Validates the addresses and MACs that other nodes announce. Returns one entry for each
     /// combination of a remote node and a local network that the node belongs to.
     pub(super) fn resolve_members(
@@ -88,7 +99,7 @@ impl<'a> Merger<'a> {
             .collect();
         let listed = self.sources.cluster.iter().flatten();
         let listed: BTreeSet<&str> = listed.map(|it| &*it.name).collect();
-        order.sort_by_key(|(_, node)| mac_rank(node, &listed));
+        order.sort_by_cached_key(|(_, node)| self.mac_rank(node, &listed));
         let mut macs = BTreeMap::new();
         let mut parts = Vec::new();
         for (index, node) in order {
@@ -176,7 +187,7 @@ impl<'a> Merger<'a> {
             let announced = if vtep.is_ipv4() { it.mac } else { it.mac6 };
             it.vni == network.vni.get() && announced != mac.0
         });
-        let is_ahead = is_held_back || mac_rank(node, listed) < mac_rank(me, listed);
+        let is_ahead = is_held_back || self.mac_rank(node, listed) < self.mac_rank(me, listed);
         if mac == part.mac_over(vtep) && is_ahead {
             let why = format!(
                 "node {} had it first, so other nodes do not route here",

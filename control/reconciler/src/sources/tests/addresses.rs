@@ -146,6 +146,18 @@ fn a_mac_has_one_vtep() {
 }
 
 #[test]
+fn an_older_node_cannot_take_a_default_mac() {
+    let mut older = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
+    let mut holder = since(node("c", &["192.0.2.3"], &["10.244.3.0/24"]), 9);
+    let mac = viaduct_config::derive_vtep_mac("c", part(&mut holder).vni).0;
+    for node in [&mut older, &mut holder] {
+        part(node).mac = mac;
+        part(node).mac6 = mac;
+    }
+    assert_eq!(learned(&merged(&[older, holder])), ["c 10.244.3.0/24"]);
+}
+
+#[test]
 fn static_route_overrides_announced_vtep() {
     // The static route lists 192.0.2.8 as an additional address of node-c, which announces it as
     // its VTEP.
