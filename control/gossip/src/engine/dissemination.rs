@@ -204,7 +204,11 @@ impl Engine {
     }
 
     fn send_digest_of(&mut self, to: SocketAddr, kind: TableKind) {
-        let digest = self.store.table(kind).short_digest();
+        let mut digest = self.store.table(kind).short_digest();
+        // A peer replies only to a difference, and a joining node must tell agreement from loss.
+        if let Some(hash) = digest.first_mut().filter(|_| self.is_joining()) {
+            *hash = !*hash;
+        }
         for (number, hashes) in digest.chunks(BUCKETS_PER_MESSAGE).enumerate() {
             let first = u8::try_from(number * BUCKETS_PER_MESSAGE).unwrap_or(u8::MAX);
             let hashes = hashes.to_vec();
@@ -271,6 +275,9 @@ impl Engine {
         ranges: &[SummaryRange],
         now: Duration,
     ) {
+        if let Some(joining) = &mut self.joining {
+            joining.has_reply = true;
+        }
         let (mut wanted, mut lacked) = (Vec::new(), Vec::new());
         for range in ranges {
             let (names, records) = self.store.table(kind).compare(range);

@@ -1,6 +1,7 @@
 //! Detects when a starting node has received the cluster's records. Until then, it cannot know
 //! whether another node holds its prefixes. See "Join" in docs/internals/gossip-protocol.md.
 
+use std::mem;
 use std::time::Duration;
 
 use super::{Engine, EngineTimer};
@@ -8,7 +9,7 @@ use crate::store::TableKind;
 
 /// The interval between the digests that a joining node sends.
 const ROUND: Duration = Duration::from_millis(250);
-/// The number of successive digests that must bring no further record.
+/// The number of successive replies that must bring no further record.
 const QUIET_ROUNDS: u32 = 3;
 /// The number of rounds after which a node stops waiting, unless it needs a peer. Unlike a deadline,
 /// a count cannot expire while the agent is busy starting.
@@ -19,6 +20,8 @@ const MAX_ROUNDS: u32 = 40;
 pub(super) struct Joining {
     rounds: u32,
     quiet_rounds: u32,
+    /// Whether a peer has replied to a digest since the last round.
+    pub(super) has_reply: bool,
     /// The number of stored records at the last round.
     records: usize,
     /// The rounds without the peer that this node needs. They do not count in `rounds`.
@@ -60,8 +63,9 @@ impl Engine {
             return;
         };
         let is_quiet = has_peer && !may_yield && joining.records == table.len();
+        let has_reply = mem::take(&mut joining.has_reply);
         joining.quiet_rounds = if is_quiet {
-            joining.quiet_rounds + 1
+            joining.quiet_rounds + u32::from(has_reply)
         } else {
             0
         };

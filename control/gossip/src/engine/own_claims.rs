@@ -158,7 +158,11 @@ impl Engine {
             how => self.own_claims.mark_absent(how, self.clock),
         }
         self.yield_pending_claims(now);
-        if last {
+        if last && self.is_joining() {
+            // The check may date from before this join, and the rivals' records are still missing.
+            let timer = EngineTimer::CompareClaims { last };
+            self.timers.schedule(now + CHECK_DELAYS[0], timer);
+        } else if last {
             self.own_claims.pending.clear();
             self.own_claims.absence = None;
             self.establish_claims(now);
@@ -260,7 +264,10 @@ impl Engine {
         let mut all = Vec::new();
         for stored in self.store.iter().filter(|held| held.record.part == 0) {
             let record = self.store.merged_record(stored);
-            if record.name == self.membership.me().name || !self.is_reachable(&record) {
+            // A node that returns has the records before SWIM tells it which nodes are up.
+            let may_be_up = self.is_reachable(&record)
+                || (self.own_claims.is_forgotten() && !self.liveness.is_stale(&record.name));
+            if record.name == self.membership.me().name || !may_be_up {
                 continue;
             }
             for part in record.networks().iter().filter(|part| part.vni == vni) {

@@ -66,6 +66,33 @@ fn a_node_that_has_left_knows_its_successor_when_it_has_joined() {
     }
 }
 
+/// The successor has restarted, so SWIM's old members lack it. The first digests may be lost.
+#[test]
+fn a_node_that_has_left_waits_for_a_reply_before_it_has_joined() {
+    for (seed, outage) in (0..seeds(20)).flat_map(|it| [(it, 0), (it, 2)]) {
+        let mut net = SimNetwork::new(3, 1000 + seed, Faults::default());
+        net.claim(1, PREFIX);
+        for node in 0..3 {
+            net.start(node, 0);
+        }
+        net.run(secs(3));
+        net.leave(1);
+        net.run(secs(2));
+        net.kill(2);
+        net.claim(2, PREFIX);
+        net.start(2, 0);
+        net.run(secs(2));
+        net.sides[1] = 1;
+        net.join(1);
+        net.run(secs(outage));
+        assert!(net.is_joining(1), "seed {seed}");
+        net.sides[1] = 0;
+        assert!(net.run_until(net.now + secs(9), |net| !net.is_joining(1)));
+        let of = [(1, PREFIX), (2, PREFIX)];
+        assert_owner(&net, &[1], &of, 2, &format!("seed {seed}, {outage} s"));
+    }
+}
+
 #[test]
 fn a_node_without_a_live_peer_stops_waiting() {
     let mut net = SimNetwork::new(2, 1, Faults::default());
