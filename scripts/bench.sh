@@ -112,7 +112,7 @@ run_bench() {
     bfd | bgp | domains | endpoints | idle | map | sizes) script_bench "benches/scale/$1.py" "${@:2}" ;;
     objects) measure large_cluster ;;
     policies) script_bench benches/datapath --rows '^policy|rules' "${@:2}" ;;
-    af-xdp) script_bench benches/datapath --rows '^(xsk-|workers-|ovs-..cap$)' "${@:2}" ;;
+    af-xdp) script_bench benches/datapath --rows '^(xsk-|workers-|ovs-(..cap|tcp|connections|udp)$)' "${@:2}" ;;
     bandwidth) measure bandwidth_limits ;;
     cni) measure cni_latency ;;
     cold) measure cold ;;

@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -17,6 +16,7 @@ from typing import Literal
 import manifests
 from agents import ViaductCluster
 from harness import BINARIES, Json, fail, ip, sandbox, soak
+from ovs import OpenVswitch, tunnel_port
 from topology import MTU, Cluster, System, run
 from workloads import Workload, run_generator
 
@@ -137,68 +137,39 @@ class OvsMemif(MemifNode):
             fail(f"{OVS_DPDK} is missing: ./dev bench memif installs it")
         super().__init__(name)
         self.addresses = {"client": "10.244.1.2", "server": "10.244.1.3"}
-        self.directory = soak.RUN / name
-        self.directory.mkdir()
-        self.environment = os.environ | {f"OVS_{it}DIR": str(self.directory) for it in ("RUN", "DB", "LOG")}
         # pktgen takes a pod's MAC and MTU from its interface.
         ip(self.client, f"link add eth0 mtu {MTU} type veth peer eth0 netns {self.server}")
         ip(self.node.name, "address flush dev eth0")
-        self.ovs("ovsdb-tool create")
-        self.database = self.daemon("ovsdb-server", f"--remote=punix:{self.directory}/db.sock")
         eal = "--no-huge --legacy-mem -m 512 --no-pci --no-shconf --no-telemetry"
         settings = ("dpdk-init=true", "per-port-memory=true", f"pmd-cpu-mask={1 << FORWARDER_CPU:x}")
-        settings_arguments = (f"other_config:{it}" for it in (*settings, f'dpdk-extra="{eal}"'))
-        self.ovs("ovs-vsctl --retry --no-wait init -- set Open_vSwitch .", *settings_arguments)
+        self.ovs = OpenVswitch(self.node, *settings, f'dpdk-extra="{eal}"')
+        self.underlay = "nic" if underlay == "nic" else "eth0"
 
         def memif(number: int, end: End) -> str:
             devargs = f"net_memif{number},role=server,socket={self.memif_socket(end)},socket-abstract=no"
             return f'type=dpdk options:n_rxq={QUEUES} options:dpdk-devargs="{devargs}"'
 
         ports = [
-            ("br-phy", "nic", memif(0, "nic")) if underlay == "nic" else ("br-phy", "eth0", "type=afxdp"),
+            ("br-phy", self.underlay, memif(0, "nic") if underlay == "nic" else "type=afxdp"),
             ("br-int", "client", memif(1, "client")),
             ("br-int", "server", memif(2, "server")),
-            ("br-int", "vx", f"type=vxlan options:key=1 options:dst_port={VXLAN_PORT} options:remote_ip={self.far.ip}"),
+            tunnel_port(self.far),
         ]
-        commands = ["ovs-vsctl --no-wait"]
-        for bridge in ("br-phy", "br-int"):
-            commands += [f"add-br {bridge}", f"set bridge {bridge} datapath_type=netdev fail-mode=secure"]
-        commands.append(f'set bridge br-phy other_config:hwaddr="{NODE_MAC}"')
-        for bridge, port, options in ports:
-            commands += [f"add-port {bridge} {port}", f"set interface {port} {options}"]
-        self.ovs(" -- ".join(commands))
-        route = "ip,nw_dst={},actions=dec_ttl,mod_dl_src:{},mod_dl_dst:{},output:{}\n".format
-        self.flows = {
-            "br-phy": f"in_port={ports[0][1]},actions=LOCAL\nin_port=LOCAL,actions=output:{ports[0][1]}\n",
-            "br-int": route(f"{self.far.overlay_ip}/24", self.node.vtep_mac, self.far.vtep_mac, "vx")
-            + "".join(route(address, NODE_MAC, POD_MAC, pod) for pod, address in self.addresses.items()),
-        }
+        self.ovs.add_ports(NODE_MAC, ports)
 
     def memif_socket(self, end: End) -> str:
-        return f"{self.directory}/{end}.memif"
-
-    def ovs(self, command: str, *arguments: str, stdin: str | None = None) -> None:
-        sandbox.run(*command.split(), *arguments, env=self.environment, input=stdin)
-
-    def daemon(self, *command: str) -> subprocess.Popen[bytes]:
-        with (soak.RUN / f"{self.name}.log").open("a") as log:
-            inside = sandbox.inside(self.node.name, *command, "-vsyslog:off")
-            return subprocess.Popen(inside, env=self.environment, stdout=log, stderr=log)
+        return f"{self.ovs.directory}/{end}.memif"
 
     @contextlib.contextmanager
     def started(self) -> Iterator[None]:
         """Runs a new switch for one client, because a disconnection can crash DPDK's memif driver."""
-        for stale in self.directory.glob("*.memif"):
+        for stale in self.ovs.directory.glob("*.memif"):
             stale.unlink()
-        control = self.directory / "switch.ctl"
-        with self.daemon(OVS_DPDK, f"--unixctl={control}") as switch:
+        routes = [(f"{self.far.overlay_ip}/24", self.node.vtep_mac, self.far.vtep_mac, "vx")]
+        routes += [(address, NODE_MAC, POD_MAC, pod) for pod, address in self.addresses.items()]
+        with self.ovs.daemon(OVS_DPDK, f"--unixctl={self.ovs.control}") as switch:
             try:
-                # This waits until the switch has applied the database.
-                self.ovs(f"ovs-vsctl --timeout=30 set Open_vSwitch . external_ids:pid={switch.pid}")
-                ip(self.node.name, f"address replace {self.node.ip}/24 dev br-phy", "link set br-phy up")
-                self.ovs(f"ovs-appctl -t {control} tnl/neigh/set br-phy {self.far.ip} {FAR_MAC}")
-                for bridge, flows in self.flows.items():
-                    self.ovs(f"ovs-ofctl add-flows {bridge} -", stdin=flows)
+                self.ovs.connect(switch.pid, self.underlay, (self.far.ip, FAR_MAC), routes)
                 yield
             except sandbox.Failure as failure:
                 fail(f"{failure} (the switch's exit code: {switch.poll()})")

@@ -49,7 +49,7 @@ def format_rate(rate: float) -> str:
 
 
 def table(results: list[Result]) -> str:
-    line = "{:33}{:14}{:>10}{:>11}{:>9}{:>9}{:>7}{:>14}{:>6}  {:8}{}".format
+    line = "{:33}{:14}{:>10}{:>11}{:>9}{:>9}{:>7}{:>16}{:>6}  {:8}{}".format
     lines = [line("", "Unit", "Viaduct", "Baseline", "Kernel", "veth", "Ratio", "Min to max", "Aim", "", "")]
     for group, members in groups(results):
         lines.append(group)

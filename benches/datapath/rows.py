@@ -17,6 +17,7 @@ from bpf_time import BPF_CONNECTIONS, BPF_UDP
 from encrypted import EncryptedCluster, WireguardGoCluster
 from memif import MEMIF, OvsMemif, ViaductMemif
 from minimal import MinimalCluster
+from one_node import AfXdpNode, OvsNode
 from rigs import FRAMES, HTTP1, HTTP2, HTTP_LARGE, IDLE_ROUND_TRIP, RigWorkload
 from sustained import (
     DIRECT_CHURN,
@@ -56,6 +57,8 @@ SYSTEMS: dict[str, Callable[[str], System]] = {
     "policy": partial(ViaductCluster, isolated=True),
     "rules": partial(ViaductCluster, isolated=True, rules=1000),
     "xsk": AfXdpCluster,
+    "xsk-node": AfXdpNode,
+    "ovs-node": OvsNode,
     "netfilter-udp": NetfilterUdpCluster,
     "no-flows": partial(ViaductCluster, settings="flows.enabled = false"),
     "big-tcp": partial(ViaductCluster, settings="underlay.big_tcp = true"),
@@ -114,6 +117,7 @@ CASES = [
     *(Case(NODE_PORT_CONNECTIONS, it) for it in EXTERNAL_CLIENTS),
     *(Case(UDP, it) for it in (*BOUNDS, "xsk", "kernel", *PODS)),
     *(Case(TCP, it) for it in (*BOUNDS, "xsk", "kernel", "baseline", "viaduct", "big-tcp", "large", "rules")),
+    *(Case(workload, it) for workload in (CONNECTIONS, UDP, TCP) for it in ("xsk-node", "ovs-node")),
     *(Case(workload, it) for workload in (TCP_NO_TSO, REQUESTS) for it in ("veth", "kernel", "viaduct")),
     *(Case(workload, it) for workload in (BPF_CONNECTIONS, BPF_UDP) for it in ("baseline", "viaduct")),
     *(Case(TCP, it) for it in ("encrypted", "wireguard-go")),
@@ -179,6 +183,7 @@ POLICY = Comparison("Under a policy, against none", "policy", "viaduct")
 RULES = Comparison("Under a policy of 1,000 rules, against none", "rules", "viaduct")
 XSK = Comparison("AF_XDP mode, against the kernel", "xsk", "kernel")
 OVS = Comparison("AF_XDP mode, against Open vSwitch", "viaduct-xsk", "ovs")
+OVS_SOCKETS = Comparison("AF_XDP mode, against Open vSwitch: sockets, on one node", "xsk-node", "ovs-node")
 OVS_BUSY = Comparison(OVS.title, "viaduct-busy", "ovs")
 WORKERS_POLICY = Comparison("AF_XDP mode: under a policy, against none", "viaduct-policy", "viaduct-xsk")
 WORKERS_SERVICE = Comparison("AF_XDP mode: to a ClusterIP, against a pod IP", "viaduct-service", "viaduct-xsk")
@@ -222,6 +227,9 @@ ROWS = [
     Row("encryption-ping", "Ping", PING, ENCRYPTED, 2.0),
     Row("xsk-tcp", "TCP, one flow", TCP, XSK, 0.8),
     Row("xsk-udp", "One-way UDP, 64 bytes", UDP, XSK),
+    Row("ovs-tcp", "TCP, one flow", TCP, OVS_SOCKETS, 2.0),
+    Row("ovs-connections", "New connections", CONNECTIONS, OVS_SOCKETS, 2.0),
+    Row("ovs-udp", "One-way UDP, 64 bytes", UDP, OVS_SOCKETS),
     *frame_rows("ovs", OVS, [1.0] * 8),
     Row("ovs-rtt", "Idle round trip, busy polling", IDLE_ROUND_TRIP, OVS_BUSY, 1.0),
     *frame_rows("workers-policy", WORKERS_POLICY, [0.9] * 2),

@@ -52,6 +52,14 @@ def add_client_namespace(name: str) -> None:
     run(name, "sysctl", "-eqw", *(f"net.ipv4.{it}" for it in sysctls))
 
 
+def add_routed_pod(node: Node, pod: str, mtu: int = MTU) -> None:
+    """Connects a pod to the interface "pod" of its node, which has the gateway's address."""
+    address, gateway = f"10.244.{node.number}.2", f"10.244.{node.number}.1"
+    veth = f"link add pod up mtu {mtu} type veth peer eth0 mtu {mtu} netns {pod}"
+    ip(node.name, veth, f"address add {gateway}/24 dev pod")
+    ip(pod, f"address add {address}/24 dev eth0", "link set eth0 up", f"route add default via {gateway}")
+
+
 class System:
     """A client and a server, each in a network namespace. Subclasses connect them."""
 
@@ -157,10 +165,7 @@ class KernelCluster(Cluster):
             self.add_overlay(node, self.peer(node))
             self.add_kube_proxy_rules(node)
         for node, pod in self.pods.items():
-            address, gateway = f"10.244.{node.number}.2", f"10.244.{node.number}.1"
-            veth = f"link add pod up mtu {self.pod_mtu} type veth peer eth0 mtu {self.pod_mtu} netns {pod}"
-            ip(node.name, veth, f"address add {gateway}/24 dev pod")
-            ip(pod, f"address add {address}/24 dev eth0", "link set eth0 up", f"route add default via {gateway}")
+            add_routed_pod(node, pod, self.pod_mtu)
 
     @staticmethod
     def add_overlay(node: Node, peer: Node) -> None:
