@@ -33,7 +33,6 @@ impl RefusalFile {
     pub fn replace(&mut self, claims: BTreeSet<String>) {
         if let Some(path) = self.path.as_ref().filter(|_| claims != self.claims) {
             // A failed write is reported in the status, and repeated.
-            let _ = path.parent().map(fs::create_dir_all);
             let _ = state_files::store(path, claim_list::encode(&claims).as_bytes(), 0o600);
         }
         self.claims = claims;

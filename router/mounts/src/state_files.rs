@@ -53,7 +53,7 @@ pub fn replace_with(
     directory.map_or(Ok(()), |it| File::open(it)?.sync_all())
 }
 
-/// Replaces a file that the process can do without for a while.
+/// Replaces a file that the process can do without for a while, and creates its directory.
 ///
 /// # Errors
 /// Fails if the file cannot be written. [`failures`] then lists it until [`retry`] succeeds.
@@ -69,6 +69,8 @@ pub fn store(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    // Without the directory, the write fails and reports it.
+    let _ = path.parent().map(fs::create_dir_all);
     let result = replace(path, bytes, mode);
     record(path, &result);
     result

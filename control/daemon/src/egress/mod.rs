@@ -34,7 +34,7 @@ use self::nodes::Channel;
 pub(crate) use self::nodes::held_ips;
 pub(crate) use self::plan::Decision;
 use self::plan::{Decisions, PlanInputs};
-use self::probe::Probes;
+pub(crate) use self::probe::Probes;
 use self::slots::{Incumbents, SlotId, Slots, SlottedPolicy, node_labels};
 use self::store::Stored;
 use crate::load_balancer::{AssignedServices, JOIN_DELAYS, is_in_pool};
@@ -59,8 +59,6 @@ pub(crate) struct EgressState {
     pub(crate) contenders: BTreeSet<String>,
     pub(crate) gateways: Arc<[EgressGateway]>,
     pub(crate) problems: Vec<Problem>,
-    /// The error that keeps the state file from being written.
-    pub(crate) fault: Option<String>,
     decisions: BTreeMap<IpAddr, Decisions>,
 }
 
@@ -84,6 +82,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) assigned: &'a AssignedServices,
     pub(crate) gossip: Option<&'a GossipNodes>,
     pub(crate) host: &'a HostAddresses,
+    /// The addresses of [`Egress::probe_targets`] that do not reply.
+    pub(crate) unreachable: &'a BTreeSet<IpAddr>,
     pub(crate) has_underlay: bool,
     pub(crate) now: Instant,
 }
@@ -95,7 +95,7 @@ type SlotInputs = (
     Incumbents,
 );
 
-/// Keeps an [`EgressState`] up to date.
+/// Keeps an [`EgressState`] up to date. Only [`Self::load`] does I/O.
 #[derive(Debug)]
 pub(crate) struct Egress {
     path: PathBuf,
@@ -111,7 +111,8 @@ pub(crate) struct Egress {
     tunnels: BTreeMap<String, TunnelEnd>,
     local_pods: PodSubset,
     election: Election,
-    probes: Probes,
+    /// The overlay addresses of the gateways to probe.
+    pub(crate) probe_targets: BTreeSet<IpAddr>,
     /// The slots without a holder, and since when.
     unserved: BTreeMap<SlotId, Instant>,
     plan_inputs: Option<PlanInputs>,
@@ -143,7 +144,7 @@ impl Egress {
             tunnels: BTreeMap::new(),
             local_pods: PodSubset::default(),
             election: Election::default(),
-            probes: Probes::default(),
+            probe_targets: BTreeSet::new(),
             unserved: BTreeMap::new(),
             plan_inputs: None,
             state: Arc::new(state),
@@ -199,7 +200,6 @@ impl Egress {
         let rivals = self.election.rivals.iter();
         let rivals = rivals.filter(|it| state.claims.0.contains_key(it.0));
         state.contenders = rivals.map(|it| it.1.0.clone()).collect();
-        state.fault = self.save();
         if state != *self.state {
             self.state = Arc::new(state);
         }
@@ -294,7 +294,8 @@ impl Egress {
             return BTreeMap::new();
         }
         let overlay = |node: &str| self.tunnels.get(node).map(|it| it.overlay);
-        let is_silent = |node: &str| overlay(node).is_none_or(|it| self.probes.is_silent(it));
+        let is_silent =
+            |node: &str| overlay(node).is_none_or(|it| sources.unreachable.contains(&it));
         let view = View {
             me,
             others: &channel.claims(me),
@@ -311,8 +312,7 @@ impl Egress {
         };
         let rivals = self.election.rivals.iter();
         let probed = rivals.filter(|(id, it)| is_watched(id) || !channel.is_live(&it.0));
-        let targets = probed.filter_map(|(_, it)| overlay(&it.0)).collect();
-        self.probes.set_targets(&targets);
+        self.probe_targets = probed.filter_map(|(_, it)| overlay(&it.0)).collect();
         holders
     }
 
@@ -371,17 +371,12 @@ impl Egress {
         })
     }
 
-    fn save(&mut self) -> Option<String> {
-        if self.saved != self.stored {
-            if let Err(error) = self.stored.write(&self.path) {
-                let path = self.path.display();
-                return Some(format!(
-                    "cannot write {path}, so a restart may move egress IPs: {error}"
-                ));
-            }
-            self.saved = self.stored.clone();
-        }
-        None
+    /// Returns the path and content of the state file, if it has changed since the last call.
+    pub(crate) fn changed_file(&mut self) -> Option<(PathBuf, Arc<[u8]>)> {
+        (self.saved != self.stored).then(|| {
+            self.saved.clone_from(&self.stored);
+            (self.path.clone(), self.stored.encode().into())
+        })
     }
 }
 

@@ -16,10 +16,10 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One thread per probed address, which ends when its flag is dropped.
 #[derive(Debug, Default)]
-pub(super) struct Probes(BTreeMap<IpAddr, Arc<AtomicBool>>);
+pub(crate) struct Probes(BTreeMap<IpAddr, Arc<AtomicBool>>);
 
 impl Probes {
-    pub(super) fn set_targets(&mut self, targets: &BTreeSet<IpAddr>) {
+    pub(crate) fn set_targets(&mut self, targets: &BTreeSet<IpAddr>) {
         self.0.retain(|address, _| targets.contains(address));
         for &address in targets {
             self.0.entry(address).or_insert_with(|| {
@@ -34,8 +34,10 @@ impl Probes {
         }
     }
 
-    pub(super) fn is_silent(&self, address: IpAddr) -> bool {
-        (self.0.get(&address)).is_some_and(|it| it.load(Ordering::Relaxed))
+    /// Returns the targets that do not reply.
+    pub(crate) fn unreachable(&self) -> BTreeSet<IpAddr> {
+        let silent = self.0.iter().filter(|it| it.1.load(Ordering::Relaxed));
+        silent.map(|(address, _)| *address).collect()
     }
 }
 

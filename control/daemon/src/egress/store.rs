@@ -3,15 +3,14 @@
 //! It ends with the boot, as the connections do. Without it, the node claims its slots anew.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::claims::Claims;
 use super::slots::SlotId;
-use crate::util::files;
 
 const VERSION: u32 = 1;
 
@@ -41,10 +40,10 @@ impl Stored {
         (json["version"] == VERSION).then(|| serde_json::from_value(json).ok())?
     }
 
-    pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        let mut json = serde_json::to_value(self)?;
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut json = serde_json::json!(self);
         json["version"] = VERSION.into();
-        files::replace(path, json.to_string().as_bytes(), 0o644)
+        json.to_string().into_bytes()
     }
 }
 
@@ -60,7 +59,7 @@ mod tests {
         assert_eq!((stored.numbers[&171], stored.choices.len()), (171, 1));
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("node.egress");
-        stored.write(&path).expect("written");
+        fs::write(&path, stored.encode()).expect("written");
         assert_eq!(Stored::read(&path), stored);
     }
 }

@@ -54,10 +54,13 @@ impl FeaturePlanner for Egress {
             assigned: &plan.assigned,
             gossip: inputs.gossip.as_deref(),
             host: &inputs.host,
+            unreachable: &inputs.unreachable,
             has_underlay: inputs.has_underlay,
             now,
         });
         add_to_plan(state, plan);
+        plan.probe_targets.clone_from(&self.probe_targets);
+        plan.files.extend(self.changed_file());
         if self.is_waiting() {
             plan.deadline = Some(now + FAILOVER_INTERVAL);
         }
@@ -177,9 +180,8 @@ impl EgressIps {
 impl FeatureStatus for EgressStatus {
     fn problems(&self, health: &mut Health) {
         health.objects.extend_from_slice(&self.state.problems);
-        let faults = self.state.fault.iter().chain(&self.announce_fault);
         let fault = |text: &String| NodeProblem::minor(Subject::Kernel, text.clone(), None);
-        health.node.extend(faults.map(fault));
+        health.node.extend(self.announce_fault.iter().map(fault));
         if (self.last_exhausted).is_some_and(|it| it.elapsed() < EXHAUSTION_MEMORY) {
             health.node.push(NodeProblem::minor(
                 Subject::Kernel,

@@ -120,8 +120,6 @@ fn read_cache(file: &Path) -> Option<Vec<IpNet>> {
 
 fn write_cache(file: &Path, prefixes: &[IpNet]) {
     let text = format!("{}\n", serde_json::json!(prefixes));
-    // Without the directory, the write fails and reports it.
-    let _ = file.parent().map(fs::create_dir_all);
     if let Err(error) = state_files::store(file, text.as_bytes(), 0o644) {
         let file = file.display();
         tracing::warn!("cannot write {file}: {error}; the next start needs an API server");

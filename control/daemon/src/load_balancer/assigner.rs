@@ -4,24 +4,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
-use viaduct_balancer::{LoadBalancerAllocation, PeerTable, allocate};
+use viaduct_balancer::{Ledger, LoadBalancerAllocation, PeerTable, allocate};
 use viaduct_config::{Config, LoadBalancerConfig};
 use viaduct_gossip::{GossipNodes, NetworkPart};
 use viaduct_model::egress::EgressPolicy;
-use viaduct_model::{Cluster, Node, ObjectName, Objects, Problem, Service};
+use viaduct_model::{Cluster, Node, ObjectName, Objects, Problem, Service, claim_list};
 use viaduct_reconciler::UnderlayAddresses;
 
 use super::holders::{Holders, LostClaims, served_external_ips};
-use super::lease_file::LeaseFile;
+use super::lease_file::{self, ReadFailure};
 use super::reserved::ReservedAddresses;
 use super::{
     ServiceAddresses, advertised, allocation_requests, ignored, is_in_pool, pools, service_ref,
     subnets,
 };
 use crate::state::merge::MergeResult;
+use crate::util::files::{StateFiles, state_path};
 use crate::util::host_addresses::HostAddresses;
+
+/// The extensions of the state files.
+const LEASES: &str = "leases";
+const REFUSALS: &str = "refused-addresses";
+/// How long the node's status keeps reporting that the lease file could not be read.
+const REPORT_LOSS: Duration = Duration::from_secs(600);
 
 /// The cluster's Services, each with only the IP addresses that it is allowed to use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,9 +53,9 @@ pub struct AssignedServices {
     pub(crate) lacking: Vec<(ObjectName, String)>,
     /// The ignored fields and refused addresses of Services.
     pub problems: Vec<Problem>,
-    /// The errors that prevent the load-balancer IP leases from being stored on disk or advertised
-    /// by gossip.
-    pub(crate) faults: Vec<String>,
+    unread_leases: Option<ReadFailure>,
+    /// The error that prevents the load-balancer IP leases from being advertised by gossip.
+    unadvertised: Option<String>,
     /// The load-balancer IP leases, encoded as this node's gossip record advertises them.
     pub(crate) advertised: Option<NetworkPart>,
 }
@@ -68,9 +76,11 @@ pub struct AddressAssigner {
     /// The inputs from which `assigned` was computed, or `None` if `assigned` must be recomputed.
     inputs: Option<AssignerInputs>,
     assigned: Arc<AssignedServices>,
-    file: Option<LeaseFile>,
-    /// The error that prevents the load-balancer IP leases from being advertised by gossip, if any.
-    unadvertised: Option<String>,
+    /// The load-balancer IPs that are leased to Services from manifest files.
+    ledger: Ledger,
+    unread_leases: Option<ReadFailure>,
+    /// The files whose content an update has changed. The caller stores them.
+    pub(crate) changed_files: StateFiles,
     /// The other nodes' gossip records, from which the lease tables in `peers` were decoded.
     gossip: GossipNodes,
     /// The lease tables that other nodes advertise.
@@ -89,14 +99,28 @@ pub struct AddressAssigner {
 }
 
 impl AddressAssigner {
+    /// Loads the previous agent's decisions.
+    pub(crate) fn load(config: &Config) -> Self {
+        let mut assigner = Self {
+            holders: Holders::load(state_path(config, REFUSALS)),
+            ..Self::default()
+        };
+        if config.uses_manifests() {
+            match lease_file::load(&state_path(config, LEASES)) {
+                Ok(ledger) => assigner.ledger = ledger,
+                Err(failure) => assigner.unread_leases = Some(failure),
+            }
+        }
+        assigner
+    }
+
     /// Returns the result of the last update.
     pub fn assigned(&self) -> Arc<AssignedServices> {
         Arc::clone(&self.assigned)
     }
 
     /// Makes the following updates remember the holders of addresses, if the cluster `is_synced`.
-    pub(crate) fn track_holders(&mut self, config: &Config, is_synced: bool) {
-        self.holders.load(config);
+    pub(crate) fn track_holders(&mut self, is_synced: bool) {
         if is_synced != self.is_synced {
             (self.is_synced, self.inputs) = (is_synced, None);
         }
@@ -116,7 +140,8 @@ impl AddressAssigner {
 
     /// Creates an assigner that knows this host's subnets, for use without an agent.
     pub fn for_this_host(config: &Config) -> Self {
-        let mut assigner = Self::default();
+        let mut assigner = Self::load(config);
+        assigner.holders = Holders::default();
         assigner.set_host(config, &HostAddresses::read().unwrap_or_default());
         assigner
     }
@@ -177,9 +202,12 @@ impl AddressAssigner {
             let (lost, conflicts) =
                 self.holders
                     .resolve(config, &mut assigned.services, &witnessed);
-            if self.is_synced {
-                self.holders
-                    .remember(&cluster.services, &assigned.services, &lost);
+            if self.is_synced
+                && let Some(refused) =
+                    (self.holders).remember(&cluster.services, &assigned.services, &lost)
+            {
+                let bytes = claim_list::encode(refused).into_bytes().into();
+                (self.changed_files).insert(state_path(config, REFUSALS), bytes);
             }
             assigned.lost = lost;
             assigned.problems.extend(conflicts);
@@ -194,11 +222,6 @@ impl AddressAssigner {
                 self.assigned = Arc::new(assigned);
             }
         }
-        let faults = self.file.iter_mut().flat_map(LeaseFile::save);
-        let faults: Vec<_> = faults.chain(self.unadvertised.clone()).collect();
-        if faults != self.assigned.faults {
-            Arc::make_mut(&mut self.assigned).faults = faults;
-        }
         let mut served = cluster.clone();
         served.services.clone_from(&self.assigned.services);
         served
@@ -210,7 +233,7 @@ impl AddressAssigner {
     /// a status from another writer breaks that rule, and it loses to a gateway that holds the IP.
     /// An external IP must also have been served before.
     fn refused_egress_ips(
-        &mut self,
+        &self,
         config: &Config,
         cluster: &Cluster,
     ) -> BTreeMap<IpAddr, ObjectName> {
@@ -222,12 +245,11 @@ impl AddressAssigner {
             return BTreeMap::new();
         }
         let mut holders: BTreeMap<_, _> = if config.uses_manifests() {
-            let file = self.file.get_or_insert_with(|| LeaseFile::open(config));
             let balanced = cluster
                 .services
                 .iter()
                 .filter(|it| it.1.balancing.is_some());
-            file.ledger.holders(balanced.map(|it| it.0), &self.peers)
+            self.ledger.holders(balanced.map(|it| it.0), &self.peers)
         } else {
             let services = cluster.services.iter();
             services
@@ -285,16 +307,19 @@ impl AddressAssigner {
                 request.rank_last();
             }
         }
-        let file = self.file.get_or_insert_with(|| LeaseFile::open(config));
-        let ledger = &mut file.ledger;
-        let leases = ledger.table.leases.clone();
-        let allocation = ledger.renew(&pools, requests, &assigned.reserved, &self.peers);
-        if ledger.table.leases != leases {
+        let before = self.ledger.clone();
+        let allocation = (self.ledger).renew(&pools, requests, &assigned.reserved, &self.peers);
+        if self.ledger != before {
+            let bytes = lease_file::encode(&self.ledger).into();
+            self.changed_files.insert(state_path(config, LEASES), bytes);
+        }
+        if self.ledger.table.leases != before.table.leases {
             // A waiting Service may get an address that has just become free.
             self.inputs = None;
         }
-        let encoded = advertised::encode(config, &ledger.table);
-        self.unadvertised = encoded.as_ref().err().map(|why| {
+        let encoded = advertised::encode(config, &self.ledger.table);
+        assigned.unread_leases.clone_from(&self.unread_leases);
+        assigned.unadvertised = encoded.as_ref().err().map(|why| {
             format!("load-balancer IPs are not advertised, so nodes may disagree about them: {why}")
         });
         assigned.advertised = encoded.unwrap_or_default();
@@ -304,6 +329,14 @@ impl AddressAssigner {
 }
 
 impl AssignedServices {
+    /// Returns the errors that may make nodes, or this node's past, disagree about the leases.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        let unread = self.unread_leases.iter();
+        let recent = unread.filter(|it| it.time.elapsed() < REPORT_LOSS);
+        let texts = recent.map(|it| &it.text).chain(&self.unadvertised);
+        texts.cloned().collect()
+    }
+
     /// Returns the load-balancer IPs of a Service, if it has `externalTrafficPolicy: Local`.
     pub(crate) fn local_ips(&self, name: &ObjectName) -> &[IpAddr] {
         let service = self.services.get(name).filter(|it| it.local_outside);

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use viaduct_config::Config;
@@ -14,7 +15,6 @@ use viaduct_kubernetes::RefusalFile;
 use viaduct_model::{ObjectName, Objects, Problem, Service, address_refusal};
 
 use super::{allocation_request, service_ref};
-use crate::util::files::state_path;
 
 /// Claims that have lost, by Service and address.
 pub(crate) type LostClaims = BTreeSet<(ObjectName, IpAddr)>;
@@ -43,22 +43,22 @@ pub(super) struct Holders {
     /// The Services of the last complete update, with only the addresses that they held.
     previous: Option<Objects<ObjectName, Service>>,
     /// The refused claims. They stand in for `previous` after a restart.
-    refused: Option<RefusalFile>,
+    refused: BTreeSet<String>,
 }
 
 impl Holders {
-    /// Loads the previous agent's decisions, unless they are loaded.
-    pub(super) fn load(&mut self, config: &Config) {
-        let path = || state_path(config, "refused-addresses");
-        self.refused
-            .get_or_insert_with(|| RefusalFile::open(path()));
+    /// Loads the previous agent's decisions.
+    pub(super) fn load(path: PathBuf) -> Self {
+        Self {
+            previous: None,
+            refused: RefusalFile::open(path).claims().clone(),
+        }
     }
 
     /// Returns whether a Service that claims `address` already held it.
     pub(super) fn held(&self, name: &ObjectName, address: IpAddr) -> bool {
         let Some(previous) = &self.previous else {
-            let refusal = address_refusal(name, address);
-            return !(self.refused.iter()).any(|it| it.claims().contains(&refusal));
+            return !self.refused.contains(&address_refusal(name, address));
         };
         let has =
             |it: &Arc<Service>| it.balanced.contains(&address) || it.external.contains(&address);
@@ -119,12 +119,13 @@ impl Holders {
     }
 
     /// Records the result of a complete update: the Services as `claimed`, and as `granted`.
+    /// Returns the refused claims if they have changed.
     pub(super) fn remember(
         &mut self,
         claimed: &Objects<ObjectName, Service>,
         granted: &Objects<ObjectName, Service>,
         lost: &LostClaims,
-    ) {
+    ) -> Option<&BTreeSet<String>> {
         let mut refused = lost.clone();
         // An egress policy can hold an external IP too.
         for (name, claimed, granted) in changes(claimed, granted) {
@@ -134,11 +135,10 @@ impl Holders {
                 refused.extend(removed.map(|it| (name.clone(), *it)));
             }
         }
-        if let Some(file) = &mut self.refused {
-            let lines = refused.iter().map(|(name, ip)| address_refusal(name, *ip));
-            file.replace(lines.collect());
-        }
         self.previous = Some(granted.clone());
+        let lines = refused.iter().map(|(name, ip)| address_refusal(name, *ip));
+        let before = std::mem::replace(&mut self.refused, lines.collect());
+        (before != self.refused).then_some(&self.refused)
     }
 }
 

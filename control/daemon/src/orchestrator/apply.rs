@@ -1,5 +1,8 @@
 //! The order in which a plan takes effect.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use viaduct_gossip::{NetworkPart, PodGroup};
@@ -9,10 +12,14 @@ use viaduct_reconciler::sources::MergedState;
 
 use super::plan::{NodePlan, is_same};
 
-/// One request to gossip or to the reconciler. Each handles its requests in order.
+/// One effect of a plan. Gossip and the reconciler each handle their requests in order.
 pub(super) enum Step<'a> {
     /// Announces the record of the changed configuration. Fails if peers would reject it.
     Announce,
+    /// Replaces a state file, by [`store`].
+    Store(&'a Path, Arc<[u8]>),
+    /// Replaces the addresses to ping.
+    Probe(&'a BTreeSet<IpAddr>),
     AdvertisePods(&'a [PodGroup]),
     /// Advertises a part of the record, unless gossip has it.
     AdvertisePart(&'static str, Option<&'a NetworkPart>),
@@ -40,6 +47,15 @@ pub(super) async fn apply<'a>(
     // If peers would reject the record, nothing has changed locally yet.
     if plan.is_change {
         execute(Step::Announce).await?;
+    }
+    // A decision is persisted before it takes effect or is advertised, so a restart repeats it.
+    for (path, bytes) in &plan.files {
+        if !(installed.files.get(path)).is_some_and(|it| Arc::ptr_eq(it, bytes)) {
+            execute(Step::Store(path, Arc::clone(bytes))).await?;
+        }
+    }
+    if plan.probe_targets != installed.probe_targets {
+        execute(Step::Probe(&plan.probe_targets)).await?;
     }
     // A pod is advertised before it is connected, and withdrawn before its address is released.
     if let Some(pods) = &plan.advertised_pods
@@ -102,6 +118,11 @@ pub(super) async fn apply<'a>(
     }
     installed.policies.clone_from(&plan.policies);
     Ok(())
+}
+
+/// Writes a state file. A failure is reported in the status and retried, and delays no other step.
+pub(super) fn store(path: &Path, bytes: &[u8]) {
+    let _ = viaduct_mounts::state_files::store(path, bytes, 0o600);
 }
 
 /// Returns `new` if it differs from `old`. Clones of one `Arc` are equal without a comparison.

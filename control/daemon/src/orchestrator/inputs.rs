@@ -1,5 +1,6 @@
 //! The inputs of a node's plan.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -32,6 +33,8 @@ pub(crate) struct Inputs {
     pub(crate) host: Arc<HostAddresses>,
     /// The addresses at which the node-local DNS server responds.
     pub(crate) dns: Vec<IpAddr>,
+    /// The probe targets of the installed plan that do not reply.
+    pub(crate) unreachable: BTreeSet<IpAddr>,
 }
 
 impl Inputs {
@@ -47,6 +50,7 @@ impl Inputs {
             has_underlay: true,
             host: Arc::default(),
             dns: Vec::new(),
+            unreachable: BTreeSet::new(),
         }
     }
 

@@ -46,6 +46,7 @@ pub(crate) use self::inputs::Inputs;
 pub(crate) use self::plan::{FeaturePlanner, NodePlan, Planner, node_port_addresses};
 use self::rulesets::Rulesets;
 pub(crate) use self::start::InitialState;
+use crate::egress::Probes;
 use crate::gossip::announcer::NodeAdvertiser;
 use crate::state::merge::MissingVteps;
 use crate::util::watch::wait_for_change;
@@ -70,6 +71,7 @@ pub(crate) struct Orchestrator {
     compile_thread: CompileThread,
     planner: Planner,
     rulesets: Rulesets,
+    probes: Probes,
     /// The plan that the reconciler and gossip have received.
     installed: NodePlan,
     agent: AgentHandle,
@@ -123,6 +125,7 @@ impl Orchestrator {
             compile_thread,
             planner: initial.planner,
             rulesets: initial.rulesets,
+            probes: initial.probes,
             installed: initial.installed,
             agent,
             announcer,

@@ -6,11 +6,12 @@ use std::time::Instant;
 
 use viaduct_reconciler::AgentOptions;
 
-use super::apply::{Step, apply};
+use super::apply::{Step, apply, store};
 use super::inputs::Inputs;
 use super::plan::{NodePlan, Planner};
 use super::rulesets::Rulesets;
 use crate::domains::DomainPolicies;
+use crate::egress::Probes;
 use crate::load_balancer::routed_prefixes;
 
 /// The state with which the reconciler starts.
@@ -19,6 +20,7 @@ pub(crate) struct InitialState {
     pub(crate) installed: NodePlan,
     pub(super) planner: Planner,
     pub(super) rulesets: Rulesets,
+    pub(super) probes: Probes,
 }
 
 impl InitialState {
@@ -39,9 +41,12 @@ impl InitialState {
         }
         let mut rulesets = Rulesets::default();
         rulesets.domains = domains;
+        let mut probes = Probes::default();
         let mut installed = NodePlan::default();
-        let store = async |step| {
+        let execute = async |step| {
             match (step, &mut options.fallback) {
+                (Step::Store(path, bytes), _) => store(path, &bytes),
+                (Step::Probe(targets), _) => probes.set_targets(targets),
                 (Step::PodsAndRoutes(wanted), _) => {
                     options.interfaces.clone_from(&wanted.interfaces);
                     options.routes = Arc::new(wanted.routes.clone());
@@ -59,12 +64,13 @@ impl InitialState {
             }
             Ok(())
         };
-        apply(&mut installed, &plan, store).await?;
+        apply(&mut installed, &plan, execute).await?;
         Ok(Self {
             inputs,
             installed,
             planner,
             rulesets,
+            probes,
         })
     }
 }

@@ -1,10 +1,11 @@
 //! Derives and applies the plan of a running agent, and publishes the result.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::Orchestrator;
-use super::apply::{Step, apply};
+use super::apply::{Step, apply, store};
 use super::plan::NodePlan;
 use crate::state::desired::DesiredState;
 
@@ -38,6 +39,7 @@ impl Orchestrator {
 
     async fn plan_and_apply(&mut self) -> anyhow::Result<()> {
         self.inputs.has_underlay = self.status.get().underlay_lost.is_none();
+        self.inputs.unreachable = self.probes.unreachable();
         let inputs = self.inputs.clone();
         let planning = (self.compile_thread).run(&mut self.planner, move |planner| {
             planner.plan(&inputs, Instant::now())
@@ -50,12 +52,18 @@ impl Orchestrator {
         result
     }
 
-    /// Sends one step to gossip or the reconciler. A request without a reply fails only if its task
-    /// has exited, and then the agent exits too.
+    /// Executes one step. A request without a reply fails only if its task has exited, and then the
+    /// agent exits too.
     async fn execute(&mut self, step: Step<'_>) -> anyhow::Result<()> {
         let desired = Arc::clone(self.inputs.target());
         match step {
             Step::Announce => self.announcer.announce(desired.config()).await?,
+            // The write waits for the disk, which must not delay the control thread.
+            Step::Store(path, bytes) => {
+                let write = move |path: &mut PathBuf| store(path, &bytes);
+                self.compile_thread.run(&mut path.to_owned(), write).await;
+            }
+            Step::Probe(targets) => self.probes.set_targets(targets),
             Step::AdvertisePods(pods) => self.announcer.advertise_pods(pods).await,
             Step::AdvertisePart(name, part) => {
                 let config = desired.config();

@@ -1,8 +1,9 @@
 //! Tests of planning and of the order of its steps, without a kernel.
 
 use std::fmt::Write;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures::executor::block_on;
@@ -10,9 +11,10 @@ use nix::net::if_::InterfaceFlags;
 use tempfile::TempDir;
 use viaduct_config::Config;
 use viaduct_kubernetes::{ClusterState, decode_manifest};
+use viaduct_mounts::state_files;
 use viaduct_reconciler::AgentOptions;
 
-use super::apply::{Step, apply};
+use super::apply::{Step, apply, store};
 use super::{InitialState, Inputs, Planner};
 use crate::datapath::options::agent_options;
 use crate::features;
@@ -40,6 +42,10 @@ spec: {type: NodePort, clusterIP: 10.96.0.7, ports: [{port: 80, nodePort: 30080}
 ";
 const ROUTE: &str = "[[routes]]\nprefixes = ['10.244.2.0/24']\nvtep = '192.0.2.2'\n\
                      vtep_mac = '02:00:00:00:00:02'\n";
+const LABELS: &str = "namespace = 'default'\nlabels = { app = 'web' }";
+const BALANCER: &str = "[gossip]\ntrust = 'tofu'\ncluster = 'test'\nkey_file = 'DIRECTORY/key'\n\
+                        state = 'DIRECTORY'\npeers = ['192.0.2.2']\n\
+                        [[load_balancer.pools]]\nname = 'lan'\naddresses = ['203.0.113.16/28']\n";
 
 /// Returns the objects in the configuration's manifests.
 pub(super) fn read_cluster(config: &Config) -> ClusterState {
@@ -51,28 +57,37 @@ pub(super) fn read_cluster(config: &Config) -> ClusterState {
 
 /// Applies the first plan to `options`, as an agent's start does.
 pub(super) fn start(inputs: Inputs, options: &mut AgentOptions) -> InitialState {
-    let planner = Planner::new(features::planners(inputs.desired.config()));
+    let config = inputs.desired.config();
+    let planner = Planner::load(config, features::planners(config));
     block_on(InitialState::new(inputs, planner, None, options)).unwrap()
 }
 
 /// Returns a state with the pods `10.244.1.N`, and with the tables in `more`.
 fn desired(directory: &TempDir, pods: &[u8], more: &str) -> DesiredState {
+    load(directory, &configuration(pods, more))
+}
+
+/// Returns the state of a configuration in which `DIRECTORY` stands for `directory`.
+fn load(directory: &TempDir, text: &str) -> DesiredState {
+    let text = text.replace("DIRECTORY", directory.path().to_str().unwrap());
+    let config = Config::parse(&text, "test").unwrap_or_else(|errors| panic!("{errors}"));
+    DesiredState::load(&config)
+}
+
+fn configuration(pods: &[u8], more: &str) -> String {
     let mut text = format!(
         "node.name = 'a'\nunderlay.interface = 'eth0'\nunderlay.address = '192.0.2.1'\n\
-         runtime.directory = '{}'\n\
+         runtime.directory = 'DIRECTORY'\n\
          [kubernetes]\nmanifests = '/nonexistent'\nservices = true\ncilium_policies = true\n\
          host_policies = true\negress_gateways = true\nnode_port_addresses = ['198.51.100.0/24']\n\
          [[networks]]\nname = 'default'\nvni = 1\npod_prefixes = ['10.244.1.0/24']\n\
-         cluster_prefixes = ['10.244.0.0/16']\n{more}",
-        directory.path().display()
+         cluster_prefixes = ['10.244.0.0/16']\n{more}"
     );
     for n in pods {
-        let keys = "namespace = 'default'\nlabels = { app = 'web' }";
         let pod = format!("interface = 'veth{n}'\naddresses = ['10.244.1.{n}']");
-        writeln!(text, "[[pods]]\n{pod}\n{keys}").unwrap();
+        writeln!(text, "[[pods]]\n{pod}\n{LABELS}").unwrap();
     }
-    let config = Config::parse(&text, "test").unwrap_or_else(|errors| panic!("{errors}"));
-    DesiredState::load(&config)
+    text
 }
 
 fn objects(text: &str) -> ClusterState {
@@ -83,10 +98,25 @@ fn objects(text: &str) -> ClusterState {
     }
 }
 
+fn host_with(ip: IpAddr) -> Arc<HostAddresses> {
+    let address = HostAddress {
+        ip,
+        subnet: ip.into(),
+        label: "eth1".to_owned(),
+        flags: InterfaceFlags::IFF_UP,
+    };
+    Arc::new(HostAddresses {
+        all: vec![address],
+        default_interface: None,
+    })
+}
+
 /// Names a step, with the last byte of each pod address in it.
 fn describe(step: &Step<'_>) -> Option<String> {
     let (name, pods): (_, Vec<_>) = match step {
         Step::Announce => ("announce", Vec::new()),
+        Step::Store(path, _) => return Some(format!("store {}", path.file_name()?.display())),
+        Step::Probe(targets) => return Some(format!("probe {targets:?}")),
         Step::AdvertisePods(pods) => {
             let addresses = pods.iter().flat_map(|it| it.addresses.clone());
             ("advertise", addresses.collect())
@@ -147,6 +177,13 @@ impl Node {
         let result = block_on(apply(&mut state.installed, &plan, record));
         assert_eq!(result.is_err(), failing.is_some());
         steps.join(", ")
+    }
+
+    /// Returns the names of the files in the node's directory.
+    fn files(&self) -> Vec<String> {
+        let all = std::fs::read_dir(self.directory.path()).unwrap();
+        all.map(|it| it.unwrap().file_name().into_string().unwrap())
+            .collect()
     }
 
     /// Requests that the node has `pods`, and returns the steps.
@@ -255,19 +292,112 @@ fn unchanged_inputs_derive_and_publish_nothing() {
 fn node_ports_and_policies_follow_one_snapshot_of_host_addresses() {
     let mut node = Node::start(objects(SERVICE), "");
     let ip = [198, 51, 100, 1].into();
-    let address = HostAddress {
-        ip,
-        subnet: "198.51.100.0/24".parse().unwrap(),
-        label: "eth1".to_owned(),
-        flags: InterfaceFlags::IFF_UP,
-    };
-    node.state.inputs.host = Arc::new(HostAddresses {
-        all: vec![address],
-        default_interface: None,
-    });
+    node.state.inputs.host = host_with(ip);
     assert!(node.sync(None).starts_with("services"));
     let plan = &node.state.installed;
     let mut frontends = plan.services.as_ref().unwrap().keys();
     assert!(frontends.any(|it| it.address == ip && it.port == 30080));
     assert_eq!(plan.policy_cluster.as_ref().unwrap().host.1, [ip]);
+}
+
+#[test]
+fn a_lease_is_stored_before_it_is_served_or_advertised() {
+    let balanced = SERVICE.replace("NodePort", "LoadBalancer");
+    let mut node = Node::start(objects(""), BALANCER);
+    node.state.inputs.cluster = Some(objects(&balanced));
+    assert_eq!(node.sync(Some("store")), "store a.leases");
+    assert_eq!(
+        node.sync(None),
+        "store a.leases, advertise 2, services, load-balancer IPs"
+    );
+    assert_eq!(node.sync(None), "load-balancer IPs");
+    // Only the steps write, and the start executes them.
+    assert_eq!(node.files(), [""; 0]);
+    let started = Node::start(objects(&balanced), BALANCER);
+    assert_eq!(started.files(), ["a.leases"]);
+}
+
+#[test]
+fn a_failed_write_is_reported_until_a_retry_succeeds() {
+    let directory = tempfile::tempdir().unwrap();
+    let obstacle = directory.path().join("state");
+    std::fs::write(&obstacle, "").unwrap();
+    let path = obstacle.join("a.leases");
+    store(&path, b"leases");
+    assert!(state_files::failures().contains_key(&path));
+    std::fs::remove_file(&obstacle).unwrap();
+    // A retry does nothing while another test writes a file.
+    let is_stored = (0..3000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        state_files::retry();
+        !state_files::failures().contains_key(&path)
+    });
+    assert!(is_stored);
+    assert_eq!(std::fs::read(&path).unwrap(), b"leases");
+}
+
+#[test]
+fn a_refusal_is_stored_before_the_holder_is_served() {
+    let first = format!("{SERVICE}status: {{loadBalancer: {{ingress: [{{ip: 203.0.113.7}}]}}}}\n");
+    let first = first.replace("NodePort", "LoadBalancer");
+    let second = (first
+        .replace("web", "www")
+        .replace("10.96.0.7", "10.96.0.8"))
+    .replace("30080", "30081");
+    let mut node = Node::start(objects(""), "");
+    node.state.inputs.cluster = Some(objects(&format!("{first}{second}")));
+    assert_eq!(
+        node.sync(None),
+        "store a.refused-addresses, advertise 2, services"
+    );
+    assert_eq!(node.sync(None), "");
+    assert_eq!(node.files(), [""; 0]);
+}
+
+#[test]
+fn an_egress_claim_waits_for_the_probes_and_is_stored_first() {
+    let slot = viaduct_balancer::hash(b"192.0.2.9");
+    let vtep = serde_json::json!({
+        "addresses": ["192.0.2.2"],
+        "vni": 1,
+        "mac": "02:00:00:00:00:02",
+        "egress_claims": [format!("{slot:016x}-1 192.0.2.9")],
+    });
+    let cluster = format!(
+        "{POLICIES}---
+apiVersion: v1
+kind: Pod
+metadata: {{name: web, labels: {{app: web}}}}
+spec: {{nodeName: a}}
+status: {{podIP: 10.244.1.2}}
+---
+{{apiVersion: v1, kind: Node, metadata: {{name: a, labels: {{gateway: 'yes'}}}}}}
+---
+apiVersion: v1
+kind: Node
+metadata: {{name: b, labels: {{gateway: 'yes'}}, annotations: {{viaduct/vtep: '{vtep}'}}}}
+spec: {{podCIDR: 10.244.2.0/24, podCIDRs: [10.244.2.0/24]}}
+status:
+  addresses: [{{type: InternalIP, address: 192.0.2.2}}]
+  conditions: [{{type: Ready, status: 'False'}}]
+"
+    );
+    let mut node = Node::start(objects(""), "");
+    let servers = "servers = ['https://192.0.2.7']\nstate = 'DIRECTORY'";
+    let text = configuration(&[2], "").replace("manifests = '/nonexistent'", servers);
+    let inputs = &mut node.state.inputs;
+    inputs.desired = Arc::new(load(&node.directory, &text.replace(LABELS, "")));
+    inputs.cluster = Some(objects(&cluster));
+    inputs.host = host_with([192, 0, 2, 9].into());
+    let steps = node.sync(None);
+    assert!(
+        steps.starts_with("store a.egress, probe {10.244.2.0}, "),
+        "{steps}"
+    );
+    // The holder's kernel still replies.
+    assert_eq!(node.sync(None), "");
+
+    node.state.inputs.unreachable = [[10, 244, 2, 0].into()].into();
+    assert_eq!(node.sync(None), "store a.egress, egress 2, egress IPs");
+    assert_eq!(node.files(), [""; 0]);
 }

@@ -195,7 +195,7 @@ async fn serve(
     inputs.set_cluster(cluster_state);
     record_pin_ownership(config);
     let encryption = EncryptionManager::new(config)?;
-    let mut planner = Planner::new(features::planners(config));
+    let mut planner = Planner::load(config, features::planners(config));
     let (gossip, announcer) =
         start_gossip(&inputs, planner.first_advertisement(&inputs), &encryption)?;
     let handle = gossip.as_ref().map(Gossip::handle);

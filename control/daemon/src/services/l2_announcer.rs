@@ -269,7 +269,7 @@ impl L2Controller {
         inputs: ElectionInputs,
         states: &watch::Receiver<StateSnapshot>,
     ) -> L2AnnouncerStatus {
-        let mut faults = inputs.assigned.faults.clone();
+        let mut faults = inputs.assigned.faults();
         let departs = inputs.facts.departure.is_some();
         if let Some(announcer) = self.announcer.take_if(|_| departs) {
             // Dropping the announcer sends the stop notices.

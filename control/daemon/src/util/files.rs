@@ -1,11 +1,15 @@
 //! Helpers for state files: paths, atomic replacement, moving damaged files aside, and ownership.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use viaduct_config::{Config, KubernetesConfig, RuntimeConfig};
 pub(crate) use viaduct_mounts::state_files::replace;
+
+/// The new content of state files, by path.
+pub(crate) type StateFiles = BTreeMap<PathBuf, Arc<[u8]>>;
 
 /// Returns the path of the file `NODE.EXTENSION`, which must survive a reboot. Without a configured
 /// state directory, an agent with its own runtime directory writes nothing outside that.

@@ -73,7 +73,7 @@ pub(crate) fn check_leases(data: &[u8]) -> bool {
     let Ok(ledger) = lease_file::read(&file) else {
         return false;
     };
-    lease_file::write(&file, &ledger).expect("written");
+    scratch.write("node.leases", &lease_file::encode(&ledger));
     assert_eq!(lease_file::read(&file).expect("valid"), ledger);
     true
 }

@@ -1,14 +1,15 @@
 //! Derives a node's plan from the inputs and the time.
 //!
-//! Planning changes nothing in the kernel and advertises nothing. It is incremental: a stage runs
-//! only if its inputs have changed, and a part that is unchanged keeps its `Arc`.
+//! Planning does no I/O. It is incremental: a stage runs only if its inputs have changed, and a part
+//! that is unchanged keeps its `Arc`.
 //!
-//! The load balancer and the egress election also depend on their own past decisions. They persist
-//! each decision before it enters a plan, and the election runs its own probes.
+//! The load balancer and the egress election also depend on their own past decisions. They load
+//! those when they are created, and add the new content of their state files to the plan.
 
 mod policies;
 mod services;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,16 +29,21 @@ use crate::egress::EgressState;
 use crate::gossip::announcer::RecordParts;
 use crate::gossip::peers::seed_peers;
 use crate::kubernetes::dns_service::select_failover_nodes;
-use crate::load_balancer::AssignedServices;
+use crate::load_balancer::{AddressAssigner, AssignedServices};
 use crate::state::local_pods::{advertised_pods, labelled_pods};
 use crate::state::merge::{MergeResult, is_annotated};
 use crate::state::remote_pods::RemotePods;
+use crate::util::files::StateFiles;
 
 /// Everything that a node installs and advertises.
 #[derive(Clone, Default)]
 pub(crate) struct NodePlan {
     /// Whether the plan has the pods and routes of a requested change.
     pub(super) is_change: bool,
+    /// The state files whose content has changed since the start.
+    pub(crate) files: StateFiles,
+    /// The addresses to ping. The results arrive in [`Inputs::unreachable`].
+    pub(crate) probe_targets: BTreeSet<IpAddr>,
     /// The pods and routes from all sources.
     pub(crate) merged: Arc<MergeResult>,
     pub(super) seed_peers: Vec<(String, u16)>,
@@ -107,8 +113,12 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    pub(crate) fn new(features: Vec<Box<dyn FeaturePlanner>>) -> Self {
+    /// Creates a planner that continues from the previous agent's decisions.
+    pub(crate) fn load(config: &Config, features: Vec<Box<dyn FeaturePlanner>>) -> Self {
+        let mut services = ServicePlanner::default();
+        services.assigner = AddressAssigner::load(config);
         Self {
+            services,
             features,
             ..Self::default()
         }

@@ -15,14 +15,14 @@ use crate::util::host_addresses::HostAddresses;
 
 #[derive(Default)]
 pub(super) struct ServicePlanner {
-    assigner: AddressAssigner,
+    pub(super) assigner: AddressAssigner,
     compiler: ServiceCompiler,
 }
 
 impl ServicePlanner {
     /// Updates the Services of `plan`.
     ///
-    /// Runs for every plan, so that the assigner can retry and finish its work. It ignores the
+    /// Runs for every plan, so that the assigner can finish its work. It ignores the
     /// configuration of a requested change, because a rejected reload must not move a lease.
     pub(super) fn plan(&mut self, inputs: &Inputs, plan: &mut NodePlan) {
         let Some(state) = &plan.cluster else { return };
@@ -39,9 +39,10 @@ impl ServicePlanner {
         assigner.set_egress_ips(held_ips(&plan.egress.claims, gossip, &state.cluster));
         assigner.set_routes(config, &plan.merged, inputs.underlay);
         assigner.set_host(config, &inputs.host);
-        assigner.track_holders(config, state.synced);
+        assigner.track_holders(state.synced);
         let cluster = assigner.update(config, &state.cluster);
         plan.assigned = assigner.assigned();
+        plan.files.append(&mut assigner.changed_files);
 
         if config.services {
             self.compiler
