@@ -8,7 +8,9 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde_json::{Value, json};
 use viaduct_gossip::{unix_seconds, update_claim_timestamps};
-use viaduct_kubernetes::{ApiServerConfig, DesiredStatus, ObjectSource, WatchOptions, watch};
+use viaduct_kubernetes::{
+    ApiServerConfig, DesiredStatus, ObjectSource, OptionalApi, WatchOptions, watch,
+};
 
 use super::agent::{CompatAgent, open};
 use super::fixtures::Release;
@@ -199,9 +201,7 @@ pub(super) fn cluster_cache(release: &Release, name: &str) {
         web: None,
         counters: Arc::default(),
         all_pods: false,
-        cilium_policies: true,
-        egress_gateways: true,
-        host_policies: true,
+        apis: OptionalApi::ALL.into(),
     };
     let (_own, own) = tokio::sync::watch::channel(DesiredStatus::default());
     let state = watch(options, own).expect("a watcher").borrow().clone();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use viaduct_api::drops::DropVerdict;
 use viaduct_ir::Protocol;
-use viaduct_kubernetes::{DesiredStatus, ObjectSource, WatchOptions, watch};
+use viaduct_kubernetes::{DesiredStatus, ObjectSource, OptionalApi, WatchOptions, watch};
 use viaduct_policy::{Connection, ConnectionEnd, Direction, PolicyEvaluation, why};
 
 use crate::common::{
@@ -174,9 +174,7 @@ fn predict<'a>(topology: &Topology<4>, probes: &'a [Probe]) -> BTreeSet<&'a Prob
         services: false,
         all_pods: false,
         policies: true,
-        cilium_policies: true,
-        egress_gateways: false,
-        host_policies: false,
+        apis: vec![OptionalApi::CiliumPolicies],
         web: None,
         counters: Arc::default(),
     };

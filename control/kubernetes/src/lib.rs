@@ -12,6 +12,7 @@
 //! | `decode` | Conversion of API objects into the types of `viaduct-model` |
 //! | `watch` | List and watch into the `store`, and the cache on disk |
 //! | `manifests` | A directory of YAML files in place of an API server |
+//! | `optional_api` | The kinds that features turn on |
 //! | `status` | Writers of statuses and Events |
 //! | `check` | Read-only checks of a cluster |
 //! | `inventory` | A one-time list of objects, for `viaduct check --migrate` |
@@ -23,6 +24,7 @@ mod client;
 mod decode;
 mod inventory;
 mod manifests;
+mod optional_api;
 mod refusals;
 mod state;
 mod status;
@@ -40,6 +42,7 @@ pub use manifests::{
     Inventory, ListedObject, ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests,
     decode_manifest, is_warning_effect,
 };
+pub use optional_api::OptionalApi;
 pub use refusals::RefusalFile;
 pub use state::ClusterState;
 pub use status::desired::{

@@ -9,10 +9,8 @@ use viaduct_ir::changes;
 use viaduct_model::{Cluster, Node, ObjectName, Problem};
 
 use crate::decode::StoredKind;
+use crate::optional_api::OptionalApi;
 use crate::versions::HeldVersions;
-
-/// The name of the watch of egress policies.
-const EGRESS_WATCH: &str = "ciliumegressgatewaypolicies";
 
 /// A store of the objects received from the API servers. It also tracks which watches have not yet
 /// completed their initial list request.
@@ -138,22 +136,13 @@ impl ObjectStore {
             cluster.policies.clone_from(&published.policies);
             (cluster.cluster_policies).clone_from(&published.cluster_policies);
         }
-        if self.awaits(|it| it.starts_with("cilium") && it != EGRESS_WATCH) {
-            cluster.cilium.clone_from(&published.cilium);
-        }
-        if self.awaits(|it| it == EGRESS_WATCH) {
-            cluster.egress.clone_from(&published.egress);
+        let referenced = ["nodes", "pods", "namespaces", "services", "endpointslices"];
+        for api in OptionalApi::ALL {
+            if (api.resources().iter().chain(&referenced)).any(|it| awaited.contains(*it)) {
+                api.copy(published, &mut cluster);
+            }
         }
         cluster
-    }
-
-    /// Returns whether the selected policies, or a kind that they refer to, have not been listed.
-    fn awaits(&self, is_selected: fn(&str) -> bool) -> bool {
-        let needed = ["nodes", "pods", "namespaces", "services", "endpointslices"];
-        let awaited = self.pending_lists.borrow();
-        awaited
-            .iter()
-            .any(|it| is_selected(it) || needed.contains(&&**it))
     }
 
     /// Returns whether network policies might be missing. That is the case if `published` has no

@@ -298,9 +298,7 @@ fn start_watcher(
         source: origin,
         counters: Arc::default(),
         all_pods: false,
-        cilium_policies: false,
-        egress_gateways: false,
-        host_policies: false,
+        apis: Vec::new(),
     };
     (watch(options, own_receiver).expect("a thread"), own)
 }

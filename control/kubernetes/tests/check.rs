@@ -39,9 +39,7 @@ fn expected() -> ClusterExpectations {
         services: false,
         load_balancer: false,
         policies: false,
-        cilium_policies: false,
-        egress_gateways: false,
-        host_policies: false,
+        apis: Vec::new(),
     }
 }
 

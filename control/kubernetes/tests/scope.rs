@@ -12,7 +12,8 @@ use server::{Fault, PODS, RecordedRequest, WatchingAgent};
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
 use viaduct_kubernetes::{
-    ClusterState, DesiredStatus, ObjectSource, PolicyUse, WatchOptions, WatchScope, WebScope, watch,
+    ClusterState, DesiredStatus, ObjectSource, OptionalApi, PolicyUse, WatchOptions, WatchScope,
+    WebScope, watch,
 };
 
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
@@ -421,9 +422,7 @@ fn an_ingress_ignores_manifests_outside_its_scope() {
             web: Some(web_scope(&["shop"], gateways)),
             counters: Arc::default(),
             all_pods: false,
-            cilium_policies: false,
-            egress_gateways: false,
-            host_policies: false,
+            apis: Vec::new(),
         };
         let (_, own) = tokio::sync::watch::channel(DesiredStatus::default());
         let state = watch(options, own).expect("a thread").borrow().clone();
@@ -441,7 +440,7 @@ async fn ciliums_kinds_are_awaited_and_may_come_and_go() {
         let scope = WatchScope {
             policies: PolicyUse::Enforce,
             services: true,
-            cilium_policies: true,
+            apis: vec![OptionalApi::CiliumPolicies],
             ..WatchScope::default()
         };
         for has_cache in [false, true] {

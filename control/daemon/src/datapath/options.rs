@@ -31,6 +31,7 @@ fn mac(mac: Mac) -> MacAddr {
     MacAddr(mac.0)
 }
 
+/// Returns the datapath's options, without those that features declare.
 pub(crate) fn router_options(config: &Config) -> RouterOptions {
     let (underlay, not_xdp) = underlay_hook(config);
     RouterOptions {
@@ -64,7 +65,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
         fast_node_ports: config.fast_node_ports,
         max_flows: (config.ebpf.max_flows)
             .unwrap_or_else(crate::process::memory::default_max_flows),
-        locks_all_pods: config.requires_encryption() || config.egress_gateways,
+        locks_all_pods: config.requires_encryption(),
         native_routing: config.underlay.routing == RoutingMode::Auto,
     }
 }

@@ -16,7 +16,7 @@ use super::kernel_tables::{self, NeighbourOverflows};
 use super::paths::SMALL_PACKET_LEN;
 use super::probes::ping_with_retries;
 use super::{MAX_PROBED_NODES, device, host_problem, sample_evenly};
-use crate::kubernetes::warnings::unenforced_policies;
+use crate::preflight::warnings::unenforced_policies;
 
 /// Diagnoses a host without a running agent. `findings` are the results of the preflight checks,
 /// and `notes` are informational messages. Pings at most `max_nodes` other nodes.

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use viaduct_api::status::{self, Status};
 use viaduct_balancer::{Announcer, AnnouncerRoles};
 use viaduct_config::{Config, RuntimeConfig};
+use viaduct_kubernetes::OptionalApi;
 use viaduct_netlink::{delete_marked_connections, failed_conntrack_insertions};
 use viaduct_nftables::query::dynamic_sets;
 use viaduct_reconciler::egress::{STALE_BIT, STALE_SET};
@@ -35,7 +36,13 @@ const FAILOVER_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const DECLARATION: Declaration = Declaration {
     name: "egress_gateways",
     is_on: |config| config.egress_gateways,
-    watch: |options| options.egress_gateways = true,
+    require: |needs| {
+        needs.apis.push(OptionalApi::EgressPolicies);
+        needs.locks_all_pods = true;
+        needs.fast_failover = true;
+        needs.default_interface = true;
+    },
+    add_settings: |_, _| {},
     planner: |config| Box::new(Egress::load(config)),
 };
 

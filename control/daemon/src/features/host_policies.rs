@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use viaduct_config::Config;
+use viaduct_kubernetes::OptionalApi;
 use viaduct_model::{Cluster, Node, Objects};
 
 use super::Declaration;
@@ -14,7 +15,8 @@ use crate::state::merge::MergeResult;
 pub(super) const DECLARATION: Declaration = Declaration {
     name: "host_policies",
     is_on: |config| config.host_policies,
-    watch: |options| options.host_policies = true,
+    require: |needs| needs.apis.push(OptionalApi::HostPolicies),
+    add_settings: |config, it| it.cilium.hosts = Some(host_settings(config, it, &[])),
     planner: |_| Box::new(HostPolicies::default()),
 };
 
@@ -35,6 +37,6 @@ impl FeaturePlanner for HostPolicies {
         }
         self.merged = Arc::clone(&plan.merged);
         self.nodes = cluster.nodes.clone();
-        cluster.cilium.hosts = host_settings(config, cluster, &self.unlisted);
+        cluster.cilium.hosts = Some(host_settings(config, cluster, &self.unlisted));
     }
 }

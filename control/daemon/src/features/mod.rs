@@ -24,8 +24,8 @@ use tokio::sync::watch;
 use viaduct_api::status::Status;
 use viaduct_config::{Config, RuntimeConfig};
 use viaduct_gossip::GossipHandle;
-use viaduct_kubernetes::{EventProblem, WatchOptions};
-use viaduct_model::Problem;
+use viaduct_kubernetes::{EventProblem, OptionalApi, WatchOptions};
+use viaduct_model::{Cluster, Problem};
 use viaduct_netlink::Kernel;
 use viaduct_reconciler::{AgentHandle, StatusHandle};
 
@@ -53,10 +53,25 @@ struct Declaration {
     name: &'static str,
     /// Reads the switch, which a reload cannot change. The other functions run only if it is on.
     is_on: fn(&Config) -> bool,
-    /// Adds the kinds of objects that the feature needs.
-    watch: fn(&mut WatchOptions),
+    /// Adds the feature's needs to those of the others.
+    require: fn(&mut Needs),
+    /// Adds the settings that the problems of the feature's objects depend on.
+    add_settings: fn(&Config, &mut Cluster),
     /// Creates the stages that add the feature's rules to each plan.
     planner: fn(&Config) -> Box<dyn FeaturePlanner>,
+}
+
+/// The needs of the enabled features. Other modules read these instead of the switches.
+#[derive(Default)]
+pub(crate) struct Needs {
+    /// The APIs to watch, to read from manifests, and to check permissions for.
+    pub(crate) apis: Vec<OptionalApi>,
+    /// Whether no pod may send while the nftables table is missing.
+    pub(crate) locks_all_pods: bool,
+    /// Whether clients wait for an IP to leave a failed node, so that gossip must detect that soon.
+    pub(crate) fast_failover: bool,
+    /// Whether plans use the interface of the default route.
+    pub(crate) default_interface: bool,
 }
 
 /// The declared features, in the order in which they plan.
@@ -71,13 +86,31 @@ pub(crate) fn switches(config: &Config) -> impl Iterator<Item = (&'static str, b
     DECLARED.iter().map(|it| (it.name, (it.is_on)(config)))
 }
 
+pub(crate) fn needs(config: &Config) -> Needs {
+    let mut needs = Needs::default();
+    if config.cilium_policies {
+        needs.apis.push(OptionalApi::CiliumPolicies);
+    }
+    for feature in enabled(config) {
+        (feature.require)(&mut needs);
+    }
+    needs
+}
+
 /// Returns the options for watching the cluster, or `None` without `[kubernetes]`.
 pub(crate) fn watch_options(config: &Config) -> Option<WatchOptions> {
     let mut options = cluster::options(config)?;
-    for feature in enabled(config) {
-        (feature.watch)(&mut options);
-    }
+    options.apis = needs(config).apis;
     Some(options)
+}
+
+/// Returns a copy of `cluster` with the features' settings, for reports on its objects.
+pub(crate) fn with_settings(config: &Config, cluster: &Cluster) -> Cluster {
+    let mut copy = cluster.clone();
+    for feature in enabled(config) {
+        (feature.add_settings)(config, &mut copy);
+    }
+    copy
 }
 
 pub(crate) fn planners(config: &Config) -> Vec<Box<dyn FeaturePlanner>> {

@@ -30,6 +30,7 @@ pub(crate) fn start(
     parts: Vec<NetworkPart>,
     cluster: Option<&Cluster>,
     pods: Option<Vec<PodGroup>>,
+    fast_failover: bool,
 ) -> anyhow::Result<Option<Gossip>> {
     let Some(gossip) = &config.gossip else {
         return Ok(None);
@@ -45,7 +46,7 @@ pub(crate) fn start(
         key_file: gossip.key_file.clone(),
         state: gossip.state.clone(),
         peers: seed_peers(config, cluster),
-        detection: swim_timings(config, gossip),
+        detection: swim_timings(config, gossip, fast_failover),
         certificate: load_certificate(config, gossip)?,
         trust: trust_policy(gossip)?,
         announcement,
@@ -55,13 +56,13 @@ pub(crate) fn start(
     Ok(Some(started))
 }
 
-/// Returns the timings with which gossip detects failed nodes. The defaults are shorter when L2
-/// announcements or egress IPs are enabled, because clients have to wait until another node takes
-/// over a failed node's IP.
-fn swim_timings(config: &Config, gossip: &GossipConfig) -> SwimTimings {
+/// Returns the timings with which gossip detects failed nodes. The defaults are shorter with L2
+/// announcements or if a feature needs `fast_failover`, because clients have to wait until another
+/// node takes over a failed node's IP.
+fn swim_timings(config: &Config, gossip: &GossipConfig, fast_failover: bool) -> SwimTimings {
     let configured = gossip.detection;
     let balancer = config.load_balancer.as_ref();
-    let moves_ips = config.egress_gateways || balancer.is_some_and(|it| it.layer2);
+    let moves_ips = fast_failover || balancer.is_some_and(|it| it.layer2);
     if configured == FailureDetectionConfig::default() && moves_ips {
         return SwimTimings {
             probe_interval: Some(Duration::from_millis(250)),

@@ -50,8 +50,8 @@ pub(crate) fn manifest_cache(runtime: &RuntimeConfig, node: &str) -> PathBuf {
     runtime.directory.join(format!("{node}.manifests"))
 }
 
-/// Builds the options for watching the cluster, without the kinds that features declare. Returns
-/// `None` if the configuration has no `[kubernetes]` section.
+/// Builds the options for watching the cluster, without any optional API. Returns `None` if the
+/// configuration has no `[kubernetes]` section.
 pub(crate) fn options(config: &Config) -> Option<WatchOptions> {
     let node = config.node.name.clone();
     let origin = match config.kubernetes.as_ref()? {
@@ -81,9 +81,7 @@ pub(crate) fn options(config: &Config) -> Option<WatchOptions> {
         // Their hostPorts need encryption.
         all_pods: config.requires_encryption(),
         policies: config.policies,
-        cilium_policies: config.cilium_policies,
-        egress_gateways: false,
-        host_policies: false,
+        apis: Vec::new(),
         web: None,
         counters: Arc::default(),
     })

@@ -28,16 +28,13 @@ pub(crate) fn unlisted_nodes(wanted: &MergedState, cluster: &Cluster) -> Vec<IpA
     all
 }
 
-/// Returns the settings, with the API servers of `cluster`, or `None` if host policies are off.
-/// `unlisted` is the result of [`unlisted_nodes`].
+/// Returns the settings, with the API servers of `cluster`. `unlisted` is the result of
+/// [`unlisted_nodes`].
 pub(crate) fn host_settings(
     config: &Config,
     cluster: &Cluster,
     unlisted: &[IpAddr],
-) -> Option<Arc<HostSettings>> {
-    if !config.host_policies {
-        return None;
-    }
+) -> Arc<HostSettings> {
     let (mut servers, mut ports) = (Vec::<IpAddr>::new(), Vec::<(u16, u16)>::new());
     for (_, slice) in in_namespace(&cluster.slices, "default") {
         if &*slice.service == "kubernetes" {
@@ -61,21 +58,14 @@ pub(crate) fn host_settings(
         }
     }
     let (network, kernel) = (config.networks.first(), &config.kernel_fallback);
-    Some(Arc::new(HostSettings {
+    Arc::new(HostSettings {
         failsafe: entries
             .iter()
             .map(|it| failsafe(it, &servers, unlisted))
             .collect(),
         pod_prefixes: network.map_or_else(Vec::new, |it| it.pod_prefixes.clone()),
         masquerade_exempt: kernel.masquerade.then(|| kernel.masquerade_exempt.clone()),
-    }))
-}
-
-/// Returns a copy of `cluster` with the settings of host policies.
-pub(crate) fn with_host_settings(config: &Config, cluster: &Cluster) -> Cluster {
-    let mut copy = cluster.clone();
-    copy.cilium.hosts = host_settings(config, cluster, &[]);
-    copy
+    })
 }
 
 fn failsafe(entry: &FailsafeConfig, api_servers: &[IpAddr], unlisted: &[IpAddr]) -> Failsafe {

@@ -1,5 +1,5 @@
-//! Starts watching the cluster, and derives this node's view of it: nodes, the DNS Service, and
-//! warnings about its objects.
+//! Starts watching the cluster, and derives this node's view of it: nodes, the DNS Service and
+//! the annotations of pods.
 
 pub(crate) mod cluster;
 mod cluster_cidrs;
@@ -9,4 +9,3 @@ pub(crate) mod dns_service;
 pub(crate) mod host_settings;
 pub(crate) mod memif_annotation;
 pub(crate) mod node_ip;
-pub(crate) mod warnings;

@@ -31,6 +31,8 @@ pub(crate) struct Inputs {
     /// Whether the underlay interface is usable.
     pub(crate) has_underlay: bool,
     pub(crate) host: Arc<HostAddresses>,
+    /// Whether `host` includes the interface of the default route.
+    pub(crate) reads_default_interface: bool,
     /// The addresses at which the node-local DNS server responds.
     pub(crate) dns: Vec<IpAddr>,
     /// The probe targets of the installed plan that do not reply.
@@ -49,6 +51,7 @@ impl Inputs {
             underlay,
             has_underlay: true,
             host: Arc::default(),
+            reads_default_interface: false,
             dns: Vec::new(),
             unreachable: BTreeSet::new(),
         }
@@ -94,7 +97,7 @@ impl Inputs {
             || config.load_balancer.is_some()
             || !config.node_port_addresses.is_empty();
         if is_needed && let Some(mut host) = HostAddresses::read() {
-            if config.egress_gateways {
+            if self.reads_default_interface {
                 host.default_interface = viaduct_process::config::default_interface();
             }
             if host != *self.host {

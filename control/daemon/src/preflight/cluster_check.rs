@@ -8,6 +8,7 @@ use viaduct_config::{Config, KubernetesConfig};
 use viaduct_kubernetes::{ApiServerConfig, ClusterCheckReport, ClusterExpectations};
 
 use crate::cni_install::CniInstaller;
+use crate::features;
 use crate::process::runtime;
 
 /// The path of the service account token inside a pod.
@@ -47,9 +48,7 @@ pub fn check_cluster(config: &Config) -> anyhow::Result<(Vec<Finding>, String)> 
         services: config.watches_services(),
         load_balancer: config.load_balancer.is_some(),
         policies: config.policies,
-        cilium_policies: config.cilium_policies,
-        egress_gateways: config.egress_gateways,
-        host_policies: config.host_policies,
+        apis: features::needs(config).apis,
     };
     let ClusterCheckReport {
         mut findings,

@@ -8,14 +8,14 @@ use viaduct_netlink::Kernel;
 use viaduct_reconciler::{CidrOverlaps, StartupPreview, UnderlayAddresses, preflight_problems};
 
 use super::interfaces;
+use super::warnings::{manifest_warnings, unenforced_policies};
 use crate::datapath::options::agent_options;
 use crate::gossip::trust::{load_ca_key, load_certificate};
 use crate::kubernetes::cluster;
-use crate::kubernetes::warnings::{manifest_warnings, unenforced_policies};
 use crate::orchestrator::node_port_addresses;
+use crate::preflight;
 use crate::process::{locks, runtime};
 use crate::util::host_addresses::HostAddresses;
-use crate::{features, preflight};
 
 /// Runs all the checks that the agent runs at startup, without changing the host. Returns the
 /// findings and this node's underlay addresses.
@@ -52,10 +52,9 @@ pub fn check_host(config: &Config) -> anyhow::Result<(Vec<Finding>, UnderlayAddr
 /// # Errors
 /// If the runtime for the checks cannot be started.
 pub fn policy_warnings(config: &Config) -> anyhow::Result<Vec<Finding>> {
-    let options = features::watch_options(config);
     let mut warnings = unenforced_policies(config)?;
     let addresses = node_port_addresses(config, &HostAddresses::read().unwrap_or_default());
-    warnings.extend(manifest_warnings(config, options, &addresses)?);
+    warnings.extend(manifest_warnings(config, &addresses)?);
     Ok(warnings.into_iter().map(Finding::warning).collect())
 }
 

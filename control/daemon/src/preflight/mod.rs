@@ -9,6 +9,7 @@ mod kernel_modules;
 mod limits;
 mod memif;
 mod udp_ports;
+pub(crate) mod warnings;
 
 use std::io;
 use std::net::SocketAddr;

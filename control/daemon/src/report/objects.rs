@@ -4,7 +4,7 @@
 use viaduct_model::Problem;
 
 use super::ReportView;
-use crate::kubernetes::warnings::cluster_problems;
+use crate::preflight::warnings::cluster_problems;
 
 /// Returns a problem for each part of a Kubernetes object that this node rejects or ignores.
 pub(crate) fn object_problems(view: &ReportView<'_>) -> Vec<Problem> {

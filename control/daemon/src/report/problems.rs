@@ -12,10 +12,10 @@ use super::objects::object_problems;
 use super::tables::tables;
 use super::{ReportView, datapath_health, encryption, installation};
 use crate::cni::capacity_error;
+use crate::features::with_settings;
 use crate::ipcache::PodLookup;
-use crate::kubernetes::host_settings::with_host_settings;
 use crate::kubernetes::node_ip;
-use crate::kubernetes::warnings::closed_node_ports;
+use crate::preflight::warnings::closed_node_ports;
 use crate::problem::{MAX_NAMED, NodeProblem, Subject, summarize};
 use crate::table_usage::TableUsage;
 
@@ -219,10 +219,10 @@ fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
 /// Reports the host policies that the failsafe list overrides on this node.
 fn failsafe_overrides(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let config = view.config();
-    let Some(state) = view.state.cluster.as_ref().filter(|_| config.host_policies) else {
+    let Some(state) = &view.state.cluster else {
         return Vec::new();
     };
-    let all = with_host_settings(config, &state.cluster).failsafe_overrides(&config.node.name);
+    let all = with_settings(config, &state.cluster).failsafe_overrides(&config.node.name);
     let listed = all.into_iter().take(LISTED_OBJECTS);
     listed.map(NodeProblem::from).collect()
 }

@@ -14,6 +14,7 @@ use viaduct_reconciler::{AgentOptions, has_fallback};
 use crate::bgp::BgpManager;
 use crate::cni;
 use crate::encryption::{EncryptionManager, PlanInputs};
+use crate::features;
 use crate::gossip::announcer::NodeAdvertiser;
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
@@ -90,7 +91,8 @@ pub(super) fn start_gossip(
     let parts = first.record_parts.values().flatten().cloned().collect();
     let pods = first.advertised_pods.map(Arc::unwrap_or_clone);
     let config = inputs.desired.config();
-    let gossip = peers::start(config, inputs.underlay, key, parts, cluster, pods)?;
+    let is_fast = features::needs(config).fast_failover;
+    let gossip = peers::start(config, inputs.underlay, key, parts, cluster, pods, is_fast)?;
     let handle = gossip.as_ref().map(Gossip::handle);
     let keys = encryption.advertisements();
     let announcer = NodeAdvertiser::new(handle, inputs.underlay, first.record_parts, keys);

@@ -208,6 +208,7 @@ async fn serve(
     inputs.dns.clone_from(&dns_addresses.borrow());
     // Gossip has loaded its cached records, so routes are known before any peer responds.
     inputs.read_gossip(handle.as_ref());
+    inputs.reads_default_interface = features::needs(config).default_interface;
     inputs.read_host();
     let domains = DomainPolicies::new(config, dns.clone());
     let initial = InitialState::new(inputs, planner, Some(Arc::clone(&domains)), &mut options);
@@ -290,7 +291,9 @@ async fn run_gossip(gossip: Option<Gossip>) -> Infallible {
 }
 
 fn start_router(config: &Config, readers: &FibReaderFactory) -> anyhow::Result<SharedRouter> {
-    let mut router = Router::start(router_options(config), readers)?;
+    let mut options = router_options(config);
+    options.locks_all_pods |= features::needs(config).locks_all_pods;
+    let mut router = Router::start(options, readers)?;
     install_steering_filters(&mut router, config)?;
     Ok(SharedRouter::new(router))
 }

@@ -25,9 +25,7 @@ pub fn cluster(manifests: &str) -> (TempDir, watch::Receiver<ClusterState>) {
         web: None,
         counters: std::sync::Arc::default(),
         all_pods: false,
-        cilium_policies: false,
-        egress_gateways: false,
-        host_policies: false,
+        apis: Vec::new(),
     };
     let (_own, own_rx) = watch::channel(DesiredStatus::default());
     let state = follow(options, own_rx).expect("a thread");

@@ -18,6 +18,7 @@ use crate::client::health::error_message;
 use crate::client::list::{Freshness, Listed, list};
 use crate::client::servers::ApiServerConfig;
 use crate::decode::NodeObject;
+use crate::optional_api::OptionalApi;
 use crate::watch::cluster_cidrs;
 
 /// The parts of a node's configuration that the cluster is checked against.
@@ -39,12 +40,8 @@ pub struct ClusterExpectations {
     pub load_balancer: bool,
     /// Whether the node enforces network policies.
     pub policies: bool,
-    /// Whether the node enforces Cilium's policies too.
-    pub cilium_policies: bool,
-    /// Whether host policies are enforced too.
-    pub host_policies: bool,
-    /// Whether egress policies are enforced.
-    pub egress_gateways: bool,
+    /// The optional APIs that are enforced.
+    pub apis: Vec<OptionalApi>,
 }
 
 /// The result of [`check_cluster`].
@@ -97,10 +94,10 @@ pub async fn check_cluster(
     let nodes = check_nodes(client, &expected, &mut report.findings).await;
     report.nodes = nodes.unwrap_or(0);
     let mut policies = Box::pin(policies::readable(client)).await;
-    if expected.cilium_policies {
+    if expected.apis.contains(&OptionalApi::CiliumPolicies) {
         Box::pin(policies::add_cilium(client, &mut policies)).await;
     }
-    policies.cilium.hosts = expected.host_policies.then(Arc::default);
+    policies.cilium.hosts = (expected.apis.contains(&OptionalApi::HostPolicies)).then(Arc::default);
     let warnings = policy_warnings(&policies.policy_problems(expected.policies)).into_iter();
     report.findings.extend(warnings.map(Finding::warning));
     let answers = reachable.into_iter();

@@ -160,9 +160,7 @@ mod tests {
             services: false,
             load_balancer: false,
             policies: false,
-            cilium_policies: false,
-            egress_gateways: false,
-            host_policies: false,
+            apis: Vec::new(),
         }
     }
 

@@ -10,6 +10,7 @@ use viaduct_api::finding::Finding;
 
 use super::ClusterExpectations;
 use crate::client::health::error_message;
+use crate::optional_api::OptionalApi::{self, CiliumPolicies, EgressPolicies};
 use crate::status::events::EVENTS_NAMESPACE;
 
 /// The verbs that the agent needs on one resource.
@@ -41,10 +42,8 @@ enum NeededBy {
     SomeSlices,
     /// Nodes that enforce policies, and do not watch all Services.
     DnsService,
-    /// Nodes that enforce Cilium's policies.
-    Cilium,
-    /// Nodes that enforce egress policies.
-    Egress,
+    /// Nodes that enforce an optional API.
+    Api(OptionalApi),
     /// Nodes that allocate load-balancer IPs.
     LoadBalancer,
     /// Nodes that enforce network policies.
@@ -100,8 +99,16 @@ const REQUIREMENTS: [RbacRequirement; 25] = [
         serious: false,
         ..list_and_watch(NeededBy::DnsService, "", "services")
     },
-    list_and_watch(NeededBy::Cilium, "cilium.io", "ciliumcidrgroups"),
-    list_and_watch(NeededBy::Egress, "cilium.io", "ciliumegressgatewaypolicies"),
+    list_and_watch(
+        NeededBy::Api(CiliumPolicies),
+        "cilium.io",
+        "ciliumcidrgroups",
+    ),
+    list_and_watch(
+        NeededBy::Api(EgressPolicies),
+        "cilium.io",
+        "ciliumegressgatewaypolicies",
+    ),
     policy_api("clusternetworkpolicies"),
     unsupported(0),
     unsupported(1),
@@ -162,17 +169,13 @@ pub(super) async fn missing(
     in_cluster: bool,
 ) -> Vec<Finding> {
     let api = Api::all(client.clone());
-    let services = expected.services
-        || expected.load_balancer
-        || expected.cilium_policies
-        || expected.egress_gateways;
+    let services = expected.services || expected.load_balancer || !expected.apis.is_empty();
     let needs = REQUIREMENTS.iter().filter(|need| match need.needed_by {
         NeededBy::All => true,
         NeededBy::Services => services,
         NeededBy::SomeSlices => (in_cluster || expected.policies) && !services,
         NeededBy::DnsService => expected.policies && !services,
-        NeededBy::Cilium => expected.cilium_policies,
-        NeededBy::Egress => expected.egress_gateways,
+        NeededBy::Api(api) => expected.apis.contains(&api),
         NeededBy::LoadBalancer => expected.load_balancer,
         NeededBy::Policies => expected.policies,
         NeededBy::Discovery => false,

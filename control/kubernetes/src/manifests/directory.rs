@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use viaduct_model::cilium::CiliumObjects;
-use viaduct_model::egress::EgressObjects;
 use viaduct_model::{Cluster, Problem};
 
 use super::cache::{CachedKinds, ManifestCache};
@@ -27,6 +25,7 @@ use super::store::{Key, ManifestStore};
 use super::text;
 use super::tree::printable;
 use super::writes::WriteWatch;
+use crate::optional_api::OptionalApi;
 use crate::state::ClusterState;
 
 /// The maximum number of directory polls for which the objects of a deleted manifest file stay in
@@ -58,7 +57,6 @@ impl From<PathBuf> for ManifestDirectory {
 
 /// The node that uses the manifests, and whether that node needs Services and network policies.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each selects kinds to read")]
 pub struct ManifestConsumer {
     /// The node's name.
     pub node: String,
@@ -66,12 +64,8 @@ pub struct ManifestConsumer {
     pub services: bool,
     /// Whether the node enforces network policies.
     pub policies: bool,
-    /// Whether the node enforces Cilium's policies too.
-    pub cilium_policies: bool,
-    /// Whether the node enforces egress policies.
-    pub egress_gateways: bool,
-    /// Whether the node enforces host policies.
-    pub host_policies: bool,
+    /// The optional APIs that are enforced.
+    pub apis: Vec<OptionalApi>,
 }
 
 /// A polled manifest directory and the objects read from it.
@@ -107,8 +101,8 @@ impl Manifests {
     /// Restores the cache and reads the directory.
     pub fn open(directory: ManifestDirectory, purpose: ManifestConsumer) -> Self {
         let kinds = CachedKinds {
-            lacks_cilium: !purpose.cilium_policies,
-            has_egress: purpose.egress_gateways,
+            lacks_cilium: !purpose.apis.contains(&OptionalApi::CiliumPolicies),
+            has_egress: purpose.apis.contains(&OptionalApi::EgressPolicies),
         };
         let cache = directory
             .cache
@@ -178,21 +172,10 @@ impl Manifests {
 
     /// Reads one manifest file. Returns whether the merged cluster state may have changed.
     fn load(&mut self, name: &str, path: &Path, stamp: Stamp, vanished: &[String]) -> bool {
-        let ManifestConsumer {
-            node,
-            services,
-            policies,
-            cilium_policies,
-            egress_gateways,
-            host_policies,
-        } = &self.purpose;
+        let purpose = &self.purpose;
         // Policies and Services may select the pods of any node.
-        let node = (!policies && !services).then_some(node.as_str());
-        let mode = ReadMode::Validate {
-            cilium: *cilium_policies,
-            egress: *egress_gateways,
-            hosts: *host_policies,
-        };
+        let node = (!purpose.policies && !purpose.services).then_some(&*purpose.node);
+        let mode = ReadMode::Validate(&purpose.apis);
         let has_history = self.has_history || (self.files.contains_key(name) && !self.lacks_kinds);
         let since = self.incomplete.remove(name);
         let waited = since.map_or(Duration::ZERO, |it| it.elapsed());
@@ -215,7 +198,7 @@ impl Manifests {
         let context = FileContext {
             path: &self.path_of(name),
             name,
-            enforces: *policies,
+            enforces: purpose.policies,
             has_history,
         };
         let inherits = known.is_none() && !is_valid;
@@ -292,9 +275,8 @@ impl Manifests {
         for (name, isolation) in egress {
             isolation.apply(name, &Cluster::default(), &mut cluster);
         }
-        if !self.purpose.egress_gateways {
-            cluster.egress = EgressObjects::default();
-        }
+        // The cache may be that of an agent with another configuration.
+        OptionalApi::remove_others(&self.purpose.apis, &mut cluster);
         let valid = cluster.clone();
         for (name, isolation) in others {
             if isolation.applies(self.purpose.policies) {
@@ -304,10 +286,8 @@ impl Manifests {
         if isolates_all {
             Isolation::Everything.apply("directory", &valid, &mut cluster);
         }
-        // The cache may be that of an agent with another configuration.
-        if !self.purpose.cilium_policies {
-            cluster.cilium = CiliumObjects::default();
-        }
+        // The isolations add stand-ins of any API.
+        OptionalApi::remove_others(&self.purpose.apis, &mut cluster);
         if let Some(error) = &self.error {
             let effect = if isolates_all {
                 Isolation::Everything.effect()

@@ -12,6 +12,7 @@ use crate::decode::{
     NamespaceObject, NodeObject, PodObject, PolicyObject, SecretObject, ServiceObject, SliceObject,
     StoredKind, TcpRouteObject, TlsRouteObject, UdpRouteObject,
 };
+use crate::optional_api::OptionalApi::{self, CiliumPolicies, EgressPolicies};
 
 const NETWORKING: &str = "networking.k8s.io";
 
@@ -27,6 +28,8 @@ pub(super) struct ManifestKind {
     /// preferred one.
     versions: &'static [&'static str],
     pub(super) namespaced: bool,
+    /// The API that a node must enforce to read this kind. `None` if every node reads it.
+    pub(super) api: Option<OptionalApi>,
     pub(super) add: Add,
     /// Copies the named object from the first `Cluster` argument to the second. Returns whether the
     /// object exists in the first.
@@ -67,13 +70,15 @@ const KINDS: &[&ManifestKind] = &[
 ];
 
 const CILIUM_KINDS: &[&ManifestKind] = &[
-    &kind::<CiliumPolicyObject>("CiliumNetworkPolicy", cilium::GROUP, &["v2"]),
+    &kind::<CiliumPolicyObject>("CiliumNetworkPolicy", cilium::GROUP, &["v2"]).of(CiliumPolicies),
     &ManifestKind {
         namespaced: false,
+        api: Some(CiliumPolicies),
         ..kind::<ClusterwidePolicyObject>("CiliumClusterwideNetworkPolicy", cilium::GROUP, &["v2"])
     },
-    &kind::<CidrGroupObject>("CiliumCIDRGroup", cilium::GROUP, &["v2", "v2alpha1"]),
-    &kind::<EgressPolicyObject>(egress::KIND, cilium::GROUP, &["v2"]),
+    &kind::<CidrGroupObject>("CiliumCIDRGroup", cilium::GROUP, &["v2", "v2alpha1"])
+        .of(CiliumPolicies),
+    &kind::<EgressPolicyObject>(egress::KIND, cilium::GROUP, &["v2"]).of(EgressPolicies),
 ];
 
 /// The key type of a map that stores objects of one Kubernetes kind in [`Cluster`].
@@ -108,6 +113,7 @@ const fn kind<T: StoredKind<Name: MapKey> + DeserializeOwned>(
         group,
         versions,
         namespaced: <T::Name as MapKey>::NAMESPACED,
+        api: None,
         add: add::<T>,
         copy: copy::<T>,
     }
@@ -136,6 +142,11 @@ fn copy<T: StoredKind<Name: MapKey>>(
 }
 
 impl ManifestKind {
+    const fn of(mut self, api: OptionalApi) -> Self {
+        self.api = Some(api);
+        self
+    }
+
     pub(super) fn named(name: &str) -> Option<&'static Self> {
         KINDS
             .iter()

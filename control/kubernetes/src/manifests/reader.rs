@@ -19,22 +19,18 @@ use super::tree::{Finding, Findings, Node, printable};
 use super::yaml::{self, SyntaxError};
 use super::{cilium, fields, policy_schema, text};
 use crate::decode::ServiceObject;
+use crate::optional_api::OptionalApi::{self, HostPolicies};
 
 /// The effect that is reported for a `targetPort` that cannot be a port's name.
 pub(super) const NO_TARGET: &str = "the Service port selects no pod";
 
 /// The level of validation for reading a file.
 #[derive(Clone, Copy)]
-pub(super) enum ReadMode {
+pub(super) enum ReadMode<'a> {
     /// Decodes objects without validating them, as is done for objects from an API server.
     Decode,
-    /// Decodes and validates. Cilium's network and egress policies are only reported unless their
-    /// flag is set. A mistake in a host policy rejects its object only if `hosts` is set.
-    Validate {
-        cilium: bool,
-        egress: bool,
-        hosts: bool,
-    },
+    /// Decodes and validates. The objects of an optional API are only reported unless it is listed.
+    Validate(&'a [OptionalApi]),
     /// Decodes, validates and fills [`ParsedManifest::policies`].
     Check,
     /// Decodes objects that are meant for a cluster, and fills [`ParsedManifest::listed`]. Objects
@@ -107,7 +103,7 @@ impl Finding {
 }
 
 /// Parses the text of a manifest file. If `node` is set, the Pods of all other nodes are left out.
-pub(super) fn read(text: &str, node: Option<&str>, mode: ReadMode) -> ParsedManifest {
+pub(super) fn read(text: &str, node: Option<&str>, mode: ReadMode<'_>) -> ParsedManifest {
     let mut reader = Reader {
         node,
         mode,
@@ -140,7 +136,7 @@ fn is_pod_needed(pod: &Node<'_>, own: &str) -> bool {
 
 struct Reader<'a> {
     node: Option<&'a str>,
-    mode: ReadMode,
+    mode: ReadMode<'a>,
     reading: ParsedManifest,
 }
 
@@ -153,11 +149,10 @@ impl Reader<'_> {
     }
 
     fn is_turned_off(&self, kind: &ManifestKind) -> bool {
-        match self.mode {
-            ReadMode::Validate { egress, .. } if kind.is_egress() => !egress,
-            ReadMode::Validate { cilium, .. } => kind.is_cilium() && !cilium,
-            _ => false,
-        }
+        let ReadMode::Validate(enforced) = self.mode else {
+            return false;
+        };
+        kind.api.is_some_and(|it| !enforced.contains(&it))
     }
 
     fn lists(&self) -> bool {
@@ -359,7 +354,7 @@ impl Reader<'_> {
         }
         let mut errors = Findings::new(node);
         if self.validates() {
-            let hosts = matches!(self.mode, ReadMode::Validate { hosts: true, .. });
+            let hosts = matches!(self.mode, ReadMode::Validate(it) if it.contains(&HostPolicies));
             validate(kind, node, hosts, &mut errors);
         }
         let name = node.text_at(&["metadata", "name"]);

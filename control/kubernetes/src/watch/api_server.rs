@@ -31,6 +31,7 @@ use crate::decode::{
     PolicyObject, SECRET_SELECTOR, SecretObject, ServiceObject, SliceObject, TcpRouteObject,
     TlsRouteObject, UdpRouteObject, for_unsupported_kinds,
 };
+use crate::optional_api::OptionalApi;
 use crate::state::ClusterState;
 use crate::status::desired::{DesiredStatus, GatewayWriteTarget};
 use crate::status::events::EventRecorder;
@@ -187,9 +188,10 @@ async fn run_session(
     };
     let policies = Box::pin(watch_policies(
         if enforces { watcher } else { optional },
-        scope.cilium_policies,
+        scope.apis.contains(&OptionalApi::CiliumPolicies),
     ));
-    let egress = Box::pin(watcher.all::<EgressPolicyObject>(None));
+    let apis = join_all(scope.apis.iter().map(|it| watch_api(watcher, *it)));
+    let has_egress = scope.apis.contains(&OptionalApi::EgressPolicies);
     let ignored_egress = Box::pin(watch_ignored_egress(optional));
     let dns = Box::pin(watch_dns_service(optional));
     let web = Box::pin(watch_web(watcher, scope.web.as_ref(), desired));
@@ -202,8 +204,8 @@ async fn run_session(
         () = watcher.all::<SliceObject>(None), if services => {}
         () = lb_status::run(&client, store, desired.clone()), if services => {}
         () = policies, if scope.policies != PolicyUse::Ignore => {}
-        () = egress, if scope.egress_gateways => {}
-        () = ignored_egress, if !scope.egress_gateways && scope.policies != PolicyUse::Ignore => {}
+        _ = apis, if !scope.apis.is_empty() => {}
+        () = ignored_egress, if !has_egress && scope.policies != PolicyUse::Ignore => {}
         () = dns, if enforces && !services => {}
         () = web => {}
         () = address_lost(desired.clone()) => return true,
@@ -216,23 +218,28 @@ async fn run_session(
     false
 }
 
-/// Watches all kinds of network policies.
-async fn watch_policies(watcher: ReflectorFactory<'_>, enforces_cilium: bool) {
-    let unsupported = ReflectorFactory {
-        required: false,
-        ..watcher
-    };
-    let of_cilium = async {
-        if enforces_cilium {
+/// Watches the resources of an optional API.
+async fn watch_api(watcher: ReflectorFactory<'_>, api: OptionalApi) {
+    match api {
+        OptionalApi::CiliumPolicies => {
             tokio::join!(
                 watcher.all::<CiliumPolicyObject>(None),
                 watcher.all::<ClusterwidePolicyObject>(None),
                 watcher.either::<CidrGroupObject, AlphaCidrGroupObject>(),
             );
         }
+        OptionalApi::HostPolicies => pending().await,
+        OptionalApi::EgressPolicies => watcher.all::<EgressPolicyObject>(None).await,
+    }
+}
+
+/// Watches Kubernetes' network policies, and those of other APIs that are only reported.
+async fn watch_policies(watcher: ReflectorFactory<'_>, enforces_cilium: bool) {
+    let unsupported = ReflectorFactory {
+        required: false,
+        ..watcher
     };
     tokio::join!(
-        Box::pin(of_cilium),
         watcher.all::<PolicyObject>(None),
         watcher.either::<ClusterPolicyObject, AlphaPolicyObject>(),
         join_all(for_unsupported_kinds!(Kind => async move {
@@ -362,8 +369,11 @@ async fn publish(
         let last = state.borrow().clone();
         let mut new = last.clone();
         let mut cluster = store.snapshot(&last.cluster);
-        cluster.cilium.is_watched = scope.cilium_policies;
-        cluster.egress.is_watched = scope.egress_gateways;
+        for api in &scope.apis {
+            if let Some(is_watched) = api.watched_flag(&mut cluster) {
+                *is_watched = true;
+            }
+        }
         if store.pending_lists.borrow().is_empty() && counted_nodes.as_ref() != Some(&cluster.nodes)
         {
             counted_nodes = Some(cluster.nodes.clone());
@@ -376,7 +386,7 @@ async fn publish(
         admission.apply(&mut cluster);
         new.problems = health.problems();
         new.object_problems = store.unreadable();
-        if !scope.egress_gateways {
+        if !scope.apis.contains(&OptionalApi::EgressPolicies) {
             ignore_egress(&mut cluster, &mut new);
         }
         // A cache that was written with policies off looks like that of a cluster without any.

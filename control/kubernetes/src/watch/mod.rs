@@ -18,8 +18,6 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use viaduct_model::cilium::CiliumObjects;
-use viaduct_model::egress::EgressObjects;
 use viaduct_model::{Admission, intern};
 
 pub use self::api_server::{ApiAccess, watch_api_servers};
@@ -30,6 +28,7 @@ pub use self::scope::{PolicyUse, WatchScope, WebScope};
 use crate::client::counters::ApiCounters;
 use crate::client::servers::ApiServerConfig;
 use crate::manifests::{ManifestConsumer, ManifestDirectory, Manifests};
+use crate::optional_api::OptionalApi;
 use crate::state::ClusterState;
 use crate::status::desired::DesiredStatus;
 
@@ -38,7 +37,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of a watch: where to read the cluster's objects from, and which objects to watch.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each selects kinds to watch")]
 pub struct WatchOptions {
     /// This node's name.
     pub node: String,
@@ -50,12 +48,8 @@ pub struct WatchOptions {
     pub all_pods: bool,
     /// Whether network policies are enforced, which requires watching the Pods of all nodes.
     pub policies: bool,
-    /// Whether Cilium's policies are enforced too, which requires watching Services.
-    pub cilium_policies: bool,
-    /// Whether egress policies are enforced, which requires watching Services.
-    pub egress_gateways: bool,
-    /// Whether host policies are enforced.
-    pub host_policies: bool,
+    /// The optional APIs that are enforced.
+    pub apis: Vec<OptionalApi>,
     /// The objects that the ingress proxy watches, or `None` in any other process.
     pub web: Option<WebScope>,
     /// The counters to update for API requests.
@@ -97,40 +91,26 @@ pub fn watch(
 ) -> Result<watch::Receiver<ClusterState>, WatchError> {
     let thread = thread::Builder::new().name("kubernetes".to_owned());
     let (sender, receiver) = watch::channel(ClusterState::default());
-    let WatchOptions {
-        node,
-        source: origin,
-        services,
-        all_pods,
-        policies,
-        cilium_policies,
-        egress_gateways,
-        host_policies,
-        web,
-        counters: contact,
-    } = options;
+    let (node, apis) = (options.node, options.apis);
     let scope = WatchScope {
-        services: services || cilium_policies || egress_gateways,
-        cilium_policies,
-        egress_gateways,
-        all_pods,
-        policies: match (policies, web.is_some()) {
+        services: options.services || !apis.is_empty(),
+        apis: apis.clone(),
+        all_pods: options.all_pods,
+        policies: match (options.policies, options.web.is_some()) {
             (true, _) => PolicyUse::Enforce,
             (false, false) => PolicyUse::Report,
             // The agent reports them, not the ingress.
             (false, true) => PolicyUse::Ignore,
         },
-        web,
+        web: options.web,
     };
-    let started = match origin {
+    let started = match options.source {
         ObjectSource::Manifests(directory) => {
             let purpose = ManifestConsumer {
                 node,
-                services,
-                policies,
-                cilium_policies,
-                egress_gateways,
-                host_policies,
+                services: options.services,
+                policies: options.policies,
+                apis,
             };
             let mut admission = ManifestAdmission::new(directory.refusals.clone());
             let mut manifests = Manifests::open(directory, purpose);
@@ -142,17 +122,12 @@ pub fn watch(
             cache_file: saved,
         } => {
             if let Some((mut cluster, at)) = saved.as_deref().and_then(cache::read) {
-                if !cilium_policies {
-                    cluster.cilium = CiliumObjects::default();
-                }
-                if !egress_gateways {
-                    cluster.egress = EgressObjects::default();
-                }
+                OptionalApi::remove_others(&apis, &mut cluster);
                 // Another version, with other limits, may have written the cache.
                 Admission::default().apply(&mut cluster);
                 sender.send_replace(ClusterState {
-                    synced: (cluster.cilium.is_watched || !cilium_policies)
-                        && (cluster.egress.is_watched || !egress_gateways),
+                    synced: (apis.iter())
+                        .all(|api| api.watched_flag(&mut cluster).is_none_or(|it| *it)),
                     cluster: Arc::new(cluster),
                     stale_since: Some(at),
                     ..ClusterState::default()
@@ -164,7 +139,7 @@ pub fn watch(
             let runtime = runtime.map_err(WatchError::Thread)?;
             let access = ApiAccess {
                 servers,
-                counters: contact,
+                counters: options.counters,
             };
             thread.spawn(move || {
                 runtime.block_on(watch_api_servers(

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use viaduct_model::{Cluster, GatewayApiObjects, ObjectName, Objects};
 
+use crate::optional_api::OptionalApi;
+
 /// The objects to watch besides Nodes, Namespaces and this node's Pods.
 #[derive(Clone, Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each selects kinds to watch")]
 pub struct WatchScope {
     /// Whether to watch Services and their `EndpointSlice`s.
     pub services: bool,
@@ -14,10 +15,8 @@ pub struct WatchScope {
     pub all_pods: bool,
     /// How the process uses network policies.
     pub policies: PolicyUse,
-    /// Whether Cilium's policies are enforced too, which needs `services`.
-    pub cilium_policies: bool,
-    /// Whether egress policies are enforced, which needs `services`.
-    pub egress_gateways: bool,
+    /// The optional APIs that are enforced. They need `services`.
+    pub apis: Vec<OptionalApi>,
     /// The objects that the ingress proxy watches, or `None` in any other process.
     pub web: Option<WebScope>,
 }

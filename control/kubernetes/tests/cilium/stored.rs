@@ -3,7 +3,8 @@
 use std::fs;
 
 use viaduct_kubernetes::{
-    ClusterCacheFile, ManifestConsumer, ManifestDirectory, Manifests, read_cluster_cache,
+    ClusterCacheFile, ManifestConsumer, ManifestDirectory, Manifests, OptionalApi,
+    read_cluster_cache,
 };
 use viaduct_model::{Admission, Cluster};
 
@@ -24,7 +25,7 @@ fn a_broken_manifest_keeps_its_last_version_or_fails_closed() {
         ("0/24", "0/42"),
     ] {
         let root = tempfile::tempdir().expect("a directory");
-        let start = |text: &str, cache: &str, cilium_policies| {
+        let start = |text: &str, cache: &str, is_on: bool| {
             fs::write(root.path().join("all.yaml"), [OBJECTS, text].concat()).expect("written");
             let directory = ManifestDirectory {
                 cache: Some(root.path().join(cache)),
@@ -34,9 +35,7 @@ fn a_broken_manifest_keeps_its_last_version_or_fails_closed() {
                 node: "a".to_owned(),
                 services: false,
                 policies: true,
-                cilium_policies,
-                egress_gateways: false,
-                host_policies: false,
+                apis: Vec::from_iter(is_on.then_some(OptionalApi::CiliumPolicies)),
             };
             let mut manifests = Manifests::open(directory, consumer);
             let state = manifests.state();

@@ -63,9 +63,7 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
             counters: Arc::default(),
             // An EndpointSlice must not route to another namespace's pod.
             all_pods: true,
-            cilium_policies: false,
-            egress_gateways: false,
-            host_policies: false,
+            apis: Vec::new(),
         },
         own_rx,
     )?;

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use viaduct_ir::{Policies, Services};
 use viaduct_kubernetes::{
     ClusterCacheFile, ClusterState, ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests,
-    read_cluster_cache,
+    OptionalApi, read_cluster_cache,
 };
 use viaduct_model::{Admission, Cluster};
 use viaduct_policy::ruleset::PolicyRules;
@@ -62,9 +62,7 @@ fn start(scratch: &Scratch) -> ClusterState {
         node: NODE.to_owned(),
         services: true,
         policies: true,
-        cilium_policies: true,
-        egress_gateways: true,
-        host_policies: true,
+        apis: OptionalApi::ALL.into(),
     };
     let mut manifests = Manifests::open(directory, consumer);
     let state = manifests.state();

@@ -5,6 +5,7 @@ use std::fs;
 use super::{
     ManifestConsumer, ManifestDirectory, Manifests, Site, assert_reports, load, problems, replaced,
 };
+use crate::optional_api::OptionalApi::{CiliumPolicies, EgressPolicies};
 
 const EGRESS: &str = "\
 apiVersion: cilium.io/v2
@@ -53,9 +54,7 @@ fn policy_is_reported_while_the_key_is_off() {
         node: "a".to_owned(),
         services: false,
         policies: true,
-        cilium_policies: true,
-        egress_gateways: false,
-        host_policies: false,
+        apis: vec![CiliumPolicies],
     };
     let state = Manifests::open(site.path("").into(), consumer).state();
     assert!(state.cluster.egress.policies.is_empty());
@@ -64,7 +63,7 @@ fn policy_is_reported_while_the_key_is_off() {
 
 #[test]
 fn cache_that_lacks_an_enforced_kind_does_not_replace_an_unreadable_file() {
-    for (cilium_policies, egress_gateways) in [(true, false), (false, true)] {
+    for api in [CiliumPolicies, EgressPolicies] {
         let mut site = Site::new();
         site.write("file.yaml", EGRESS);
         let directory = ManifestDirectory {
@@ -75,9 +74,7 @@ fn cache_that_lacks_an_enforced_kind_does_not_replace_an_unreadable_file() {
             node: "a".to_owned(),
             services: true,
             policies: true,
-            cilium_policies,
-            egress_gateways,
-            host_policies: false,
+            apis: vec![api],
         };
         Manifests::open(directory, consumer).save();
         fs::remove_file(site.path("file.yaml")).expect("removed");

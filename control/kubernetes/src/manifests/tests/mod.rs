@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use viaduct_policy::policies;
 
 use super::{ManifestCheck, ManifestConsumer, ManifestDirectory, Manifests};
+use crate::optional_api::OptionalApi;
 use crate::state::ClusterState;
 
 const PODS: &str = "\
@@ -47,8 +48,7 @@ spec:
 struct Site {
     root: TempDir,
     prefixes: &'static [&'static str],
-    egress_gateways: bool,
-    host_policies: bool,
+    apis: Vec<OptionalApi>,
     manifests: Option<Manifests>,
 }
 
@@ -58,8 +58,7 @@ impl Site {
         let site = Self {
             root: tempfile::tempdir().expect("a directory"),
             prefixes: &[],
-            egress_gateways: true,
-            host_policies: false,
+            apis: vec![OptionalApi::CiliumPolicies, OptionalApi::EgressPolicies],
             manifests: None,
         };
         fs::create_dir(site.path("")).expect("a directory");
@@ -96,9 +95,7 @@ impl Site {
             node: "a".to_owned(),
             services: true,
             policies: true,
-            cilium_policies: true,
-            egress_gateways: self.egress_gateways,
-            host_policies: self.host_policies,
+            apis: self.apis.clone(),
         };
         self.manifests = Some(Manifests::open(directory, purpose));
         self.state()

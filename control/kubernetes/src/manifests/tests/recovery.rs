@@ -228,7 +228,7 @@ fn version_1_of_the_cache_is_read() {
         fs::write(site.cache().join(name), content.to_string()).expect("written");
     }
     // The fixture's release has no egress policies.
-    site.egress_gateways = false;
+    site.apis = vec![OptionalApi::CiliumPolicies];
     assert_eq!(site.start().cluster, good.cluster);
 }
 
@@ -254,7 +254,7 @@ fn malformed_host_policy_is_refused_only_if_host_policies_are_on() {
         metadata: {name: nodes}\nspec: {nodeSelector: {}, ingress: [{fromEntities: [cluster]}]}\n";
     for is_on in [true, false] {
         let mut site = Site::new();
-        site.host_policies = is_on;
+        site.apis.extend(is_on.then_some(OptionalApi::HostPolicies));
         site.write("hosts.yaml", good);
         let before = site.start();
         let after = site.edit("hosts.yaml", replaced(good, "ingress", "ingres"));

@@ -10,8 +10,8 @@ use viaduct_kubernetes::{
 };
 use viaduct_model::{Cluster, NotEnforced, Problem};
 
-use super::host_settings::with_host_settings;
-use super::{cluster, datapath_annotation, memif_annotation};
+use crate::features::{watch_options, with_settings};
+use crate::kubernetes::{datapath_annotation, memif_annotation};
 use crate::process::runtime;
 
 /// Returns warnings about the network policies that this node would not enforce. The cluster's
@@ -20,7 +20,7 @@ use crate::process::runtime;
 /// # Errors
 /// When a thread cannot be started.
 pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>> {
-    let (false, Some(options)) = (config.policies, cluster::options(config)) else {
+    let (false, Some(options)) = (config.policies, watch_options(config)) else {
         return Ok(Vec::new());
     };
     let off = NotEnforced::turned_off();
@@ -52,7 +52,7 @@ pub(crate) fn unenforced_policies(config: &Config) -> anyhow::Result<Vec<String>
 /// Returns the problems that follow from the objects alone. `status` and `check` share this list.
 pub(crate) fn cluster_problems(config: &Config, state: &ClusterState) -> Vec<Problem> {
     let mut all = state.object_problems.to_vec();
-    let cluster = with_host_settings(config, &state.cluster);
+    let cluster = with_settings(config, &state.cluster);
     all.extend(cluster.policy_problems(config.policies));
     all.extend(cluster.host_problems(&config.node.name));
     all.extend(state.cluster.snat_problems());
@@ -109,10 +109,9 @@ pub(crate) fn closed_node_ports(
 /// When a thread cannot be started.
 pub(crate) fn manifest_warnings(
     config: &Config,
-    options: Option<WatchOptions>,
     node_port_addresses: &[IpAddr],
 ) -> anyhow::Result<Vec<String>> {
-    let Some(options) = options.filter(|_| config.uses_manifests()) else {
+    let Some(options) = watch_options(config).filter(|_| config.uses_manifests()) else {
         return Ok(Vec::new());
     };
     let state = read(options)?;
