@@ -20,7 +20,6 @@ use super::context::ExplainCase;
 use super::directory::{EndpointDirectory, EndpointLocation};
 use super::service::ServiceMatch;
 use super::{ExplainInputs, ExplainTarget, FrameSimulation, INITIAL_TTL, PacketTemplate};
-use crate::util::host_addresses::HostAddresses;
 
 /// Explains the first packet of an external client's connection to a Service.
 ///
@@ -129,10 +128,9 @@ impl ExternalCase<'_> {
             service.backends = Arc::clone(local);
         }
         let snat = example.and_then(|it| node.snat_address(service, it));
-        let underlay = &self.inputs.view.agent.underlay_interface;
         match by {
             Mechanism::FastNodePort | Mechanism::Dsr
-                if service.node_port && is_on_other_nic(found.frontend.address, underlay) =>
+                if service.node_port && is_on_other_nic(self.inputs, found.frontend.address) =>
             {
                 Mechanism::Nftables("the address is on another NIC than the underlay")
             }
@@ -277,10 +275,11 @@ impl ExternalCase<'_> {
     }
 }
 
-/// Returns whether an interface other than `underlay` and loopback has `address`.
-fn is_on_other_nic(address: IpAddr, underlay: &str) -> bool {
-    let mut all = HostAddresses::read().unwrap_or_default().all.into_iter();
-    all.any(|it| it.ip == address && it.label != underlay && it.label != "lo")
+/// Returns whether an interface other than the underlay and loopback has `address`.
+fn is_on_other_nic(inputs: &ExplainInputs<'_>, address: IpAddr) -> bool {
+    let underlay = &inputs.view.agent.underlay_interface;
+    let host = inputs.view.state.host_addresses();
+    (host.all.iter()).any(|it| it.ip == address && it.label != *underlay && it.label != "lo")
 }
 
 pub(super) fn passed(kind: StepKind, text: String) -> Step {

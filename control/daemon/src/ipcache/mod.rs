@@ -23,9 +23,8 @@ use self::routes::CachedRoutes;
 use self::services::{BackendIndex, frontend};
 pub(crate) use self::services::{service_matches, service_of};
 use crate::orchestrator::StateSnapshot;
-use crate::util::host_addresses::HostAddresses;
 
-/// How long the addresses of the host's interfaces are cached.
+/// How long the addresses of the host's interfaces are cached, if snapshots lack them.
 const HOST_TTL: Duration = Duration::from_secs(5);
 
 /// A pod on this node.
@@ -180,11 +179,9 @@ impl IpCache {
         let dns = config.dns.iter().flat_map(|it| &it.listen);
         let known = object.into_iter().flat_map(|it| &it.addresses);
         let own = agent.underlay_addresses.iter().chain(dns).chain(known);
-        self.host.take_if(|(_, read)| read.elapsed() >= HOST_TTL);
-        let (host, _) = self.host.get_or_insert_with(|| {
-            let host = HostAddresses::read().unwrap_or_default();
-            (host.own().collect(), Instant::now())
-        });
+        (self.host).take_if(|(_, read)| !state.host.all.is_empty() || read.elapsed() >= HOST_TTL);
+        let read = || (state.host_addresses().own().collect(), Instant::now());
+        let (host, _) = self.host.get_or_insert_with(read);
         self.own = own.chain(&*host).copied().chain(inner).collect();
     }
 

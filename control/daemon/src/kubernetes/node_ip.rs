@@ -1,6 +1,7 @@
 //! Relates the underlay interface to the `InternalIP` of this node's Node object.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use anyhow::ensure;
 use nix::net::if_::InterfaceFlags;
@@ -22,7 +23,8 @@ pub(super) fn selects_underlay(config: &Config) -> bool {
 /// If there is no default route either.
 pub(super) fn select_underlay(config: &mut Config, cluster: &Cluster) -> anyhow::Result<()> {
     let addresses = internal_ips(config, cluster);
-    if let Some((_, interface)) = locate(addresses, &config.underlay.interface) {
+    let host = HostAddresses::read().unwrap_or_default();
+    if let Some((_, interface)) = locate(&host, addresses, &config.underlay.interface) {
         config.underlay.interface = interface;
         config.underlay.node_ips = addresses.to_vec();
         return Ok(());
@@ -48,12 +50,14 @@ pub(crate) fn mismatch(
     config: &Config,
     cluster: &Cluster,
     own: &[IpAddr],
+    host: impl FnOnce() -> Arc<HostAddresses>,
 ) -> Option<(String, String)> {
     let (underlay, addresses) = (&config.underlay.interface, internal_ips(config, cluster));
     if !config.underlay.interface_is_default || own.contains(addresses.first()?) {
         return None;
     }
-    let (address, interface) = locate(addresses, underlay).filter(|(_, it)| it != underlay)?;
+    let (address, interface) =
+        locate(&host(), addresses, underlay).filter(|(_, it)| it != underlay)?;
     let text =
         format!("tunnels use {underlay}, but the node's InternalIP {address} is on {interface}");
     let step = if selects_underlay(config) {
@@ -73,8 +77,7 @@ fn internal_ips<'a>(config: &Config, cluster: &'a Cluster) -> &'a [IpAddr] {
 
 /// Returns the first of `addresses` that an interface has, and the name of that interface. If
 /// several interfaces have the address, `preferred` wins.
-fn locate(addresses: &[IpAddr], preferred: &str) -> Option<(IpAddr, String)> {
-    let host = HostAddresses::read()?;
+fn locate(host: &HostAddresses, addresses: &[IpAddr], preferred: &str) -> Option<(IpAddr, String)> {
     let entries = host.all.iter().filter(|it| can_transmit(it.flags));
     let entries = entries.filter_map(|entry| {
         let rank = addresses.iter().position(|it| *it == entry.ip)?;

@@ -16,6 +16,7 @@ use crate::domains::DomainPolicies;
 use crate::policy::PolicyView;
 use crate::state::checkpoint::ContainerRecord;
 use crate::state::desired::DesiredState;
+use crate::util::host_addresses::HostAddresses;
 
 /// A snapshot of the desired state and its installed plan, to which it dereferences.
 #[derive(Clone)]
@@ -47,6 +48,14 @@ impl StateSnapshot {
     pub(crate) fn has_node(&self) -> bool {
         let name = &self.desired.config().node.name;
         (self.cluster.as_ref()).is_some_and(|it| it.cluster.nodes.contains_key(name))
+    }
+
+    /// Returns the host's addresses that the plan was derived from. Reads them if it needs none.
+    pub(crate) fn host_addresses(&self) -> Arc<HostAddresses> {
+        if !self.host.all.is_empty() {
+            return Arc::clone(&self.host);
+        }
+        Arc::new(HostAddresses::read().unwrap_or_default())
     }
 
     /// Returns the view of the cluster against which this node evaluates network policies.

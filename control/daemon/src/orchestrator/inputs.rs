@@ -96,6 +96,9 @@ impl Inputs {
         let is_needed = config.policies
             || config.load_balancer.is_some()
             || !config.node_port_addresses.is_empty();
+        if !is_needed && !self.host.all.is_empty() {
+            self.host = Arc::default();
+        }
         if is_needed && let Some(mut host) = HostAddresses::read() {
             if self.reads_default_interface {
                 host.default_interface = viaduct_process::config::default_interface();

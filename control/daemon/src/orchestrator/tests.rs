@@ -292,12 +292,14 @@ fn unchanged_inputs_derive_and_publish_nothing() {
 fn node_ports_and_policies_follow_one_snapshot_of_host_addresses() {
     let mut node = Node::start(objects(SERVICE), "");
     let ip = [198, 51, 100, 1].into();
-    node.state.inputs.host = host_with(ip);
+    let host = host_with(ip);
+    node.state.inputs.host = Arc::clone(&host);
     assert!(node.sync(None).starts_with("services"));
     let plan = &node.state.installed;
     let mut frontends = plan.services.as_ref().unwrap().keys();
     assert!(frontends.any(|it| it.address == ip && it.port == 30080));
     assert_eq!(plan.policy_cluster.as_ref().unwrap().host.1, [ip]);
+    assert!(Arc::ptr_eq(&plan.host, &host));
 }
 
 #[test]

@@ -237,6 +237,7 @@ impl PolicyView {
     pub(crate) fn of_node(config: &Config, merged: &MergeResult, cluster: &Cluster) -> Self {
         let mut view = Self::from(cluster.clone());
         view.nodes.add_routes(&merged.wanted);
+        // The datapath admits a new address of the host at once, so the plan's may be too old.
         let host = HostAddresses::read().unwrap_or_default();
         view.nodes.set_local(config, host.own());
         view

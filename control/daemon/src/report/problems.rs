@@ -83,7 +83,9 @@ fn underlay(view: &ReportView<'_>) -> Option<NodeProblem> {
 
 fn node_ip_mismatch(view: &ReportView<'_>) -> Option<NodeProblem> {
     let cluster = &view.state.cluster.as_ref()?.cluster;
-    let (text, fix) = node_ip::mismatch(view.config(), cluster, &view.agent.underlay_addresses)?;
+    let own = &view.agent.underlay_addresses;
+    let (text, fix) =
+        node_ip::mismatch(view.config(), cluster, own, || view.state.host_addresses())?;
     Some(NodeProblem::minor(Subject::Underlay, text, Some(fix)))
 }
 

@@ -34,6 +34,7 @@ use crate::state::local_pods::{advertised_pods, labelled_pods};
 use crate::state::merge::{MergeResult, is_annotated};
 use crate::state::remote_pods::RemotePods;
 use crate::util::files::StateFiles;
+use crate::util::host_addresses::HostAddresses;
 
 /// Everything that a node installs and advertises.
 #[derive(Clone, Default)]
@@ -44,6 +45,8 @@ pub(crate) struct NodePlan {
     pub(crate) files: StateFiles,
     /// The addresses to ping. The results arrive in [`Inputs::unreachable`].
     pub(crate) probe_targets: BTreeSet<IpAddr>,
+    /// The host's addresses that the plan was derived from. Empty if it depends on none.
+    pub(crate) host: Arc<HostAddresses>,
     /// The pods and routes from all sources.
     pub(crate) merged: Arc<MergeResult>,
     pub(super) seed_peers: Vec<(String, u16)>,
@@ -77,6 +80,7 @@ impl NodePlan {
     /// Returns whether readers of snapshots would see no difference, given the same desired state.
     pub(super) fn is_same_for_readers(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.merged, &other.merged)
+            && Arc::ptr_eq(&self.host, &other.host)
             && Arc::ptr_eq(&self.assigned, &other.assigned)
             && Arc::ptr_eq(&self.egress, &other.egress)
             && is_same(self.services.as_ref(), other.services.as_ref())
@@ -142,6 +146,7 @@ impl Planner {
         let before = (last.as_ref()).filter(|it| Arc::ptr_eq(it.target(), inputs.target()));
         self.plan.is_change = inputs.next.is_some();
         self.plan.deadline = None;
+        self.plan.host = Arc::clone(&inputs.host);
 
         let has_new_routes = self.plan_routes(inputs, before);
         let has_new_cluster = self.plan_cluster(inputs, before);
