@@ -26,8 +26,8 @@ use viaduct_encap::icmp::IcmpError;
 use viaduct_fib::{Fib, InterfaceId, NetworkId};
 
 pub(crate) use self::admitted::{Admission, HEADER_LEN as ADMISSION_HEADER_LEN};
-pub(crate) use self::originate::prepare_punt;
 pub use self::originate::{originate, prepare_fragments, reply_with_icmp_error};
+pub(crate) use self::originate::{prepare_punt, reply_on_link};
 use crate::drop_reason::DropReason;
 use crate::flow_cache::{
     FlowCache, FlowCacheEntry, FlowLookup, ForwardingDecision, FromPod, FromUnderlay,

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use viaduct_encap::Fragments;
 use viaduct_encap::icmp::{self, IcmpError};
-use viaduct_fib::{Fib, NetworkId};
+use viaduct_fib::{Fib, InterfaceId, NetworkId};
 
 use super::parse::parse_frame;
-use super::route::{decrement_ttl, finish_checksum, route, write_link_headers};
+use super::route::{EgressPath, decrement_ttl, finish_checksum, route, write_link_headers};
 use super::{DEFAULT_NETWORK, Verdict, WorkerState};
 use crate::drop_reason::DropReason;
 use crate::frame::Frame;
@@ -35,6 +35,31 @@ pub fn reply_with_icmp_error(
     network: NetworkId,
     error: IcmpError,
 ) -> Option<Verdict> {
+    write_icmp_error(fib, frame, network, error)?;
+    Some(originate(fib, frame, network))
+}
+
+/// Like [`reply_with_icmp_error`], but returns the error to the pod on `ingress` without a route
+/// lookup. So the packet need not have passed anti-spoofing or policies.
+pub(crate) fn reply_on_link(
+    fib: &Fib,
+    frame: &mut Frame<'_>,
+    ingress: InterfaceId,
+    error: IcmpError,
+) -> Option<Verdict> {
+    let interface = fib.interface(ingress)?;
+    write_icmp_error(fib, frame, interface.network, error)?;
+    let inner = parse_frame(frame, interface.network).ok()?;
+    let egress = write_link_headers(frame, &inner, &EgressPath::Local(ingress, interface));
+    egress.ok().map(Verdict::Send)
+}
+
+fn write_icmp_error(
+    fib: &Fib,
+    frame: &mut Frame<'_>,
+    network: NetworkId,
+    error: IcmpError,
+) -> Option<()> {
     let table = fib.network(network)?;
     let inner = parse_frame(frame, network).ok()?;
     let source = match inner.ip.src {
@@ -46,8 +71,7 @@ pub fn reply_with_icmp_error(
     }
     let at = frame.start();
     let (start, len) = icmp::write(error, source, frame.chunk(), at, &inner.ip)?;
-    frame.set_bounds(start, len)?;
-    Some(originate(fib, frame, network))
+    frame.set_bounds(start, len).map(drop)
 }
 
 /// Prepares a packet for fragmentation by completing its checksum and decrementing its TTL. The

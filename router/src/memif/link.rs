@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use crossbeam::channel::Sender;
 use crossbeam::queue::ArrayQueue;
 use rustix::event::epoll;
+use viaduct_encap::ethernet::{self, Ethernet};
+use viaduct_encap::{Fragments, IpPacket};
 
 use super::flow_id::PlainPacket;
 use super::interrupt::Interrupter;
@@ -20,6 +22,7 @@ use super::port::EndpointState;
 use super::ring::Ring;
 use crate::drop_reason::DropReason;
 use crate::flow_cache::UDP;
+use crate::frame::JUMBO_BUFFER_SIZE;
 use crate::sys::Sleeper;
 
 /// The state of a connection that all workers share.
@@ -137,14 +140,49 @@ impl MemifReceiver {
         }
     }
 
-    /// Sends a frame by the ordinary path. Returns false if that fails.
-    pub(crate) fn send_ordinary(&self, frame: &[u8]) -> bool {
+    /// Sends a frame by the ordinary path. The veth would silently drop a packet above its `mtu`,
+    /// so such a packet is fragmented here, or fails with [`DropReason::TooBig`].
+    pub(crate) fn send_ordinary(&self, frame: &[u8], mtu: u16) -> Result<(), DropReason> {
         self.interface.rx_ordinary.fetch_add(1, Relaxed);
+        let (header, ip) = frame.split_first_chunk().ok_or(DropReason::Malformed)?;
+        let packet = parse_ip(frame);
         // The fast path leaves padded frames to the kernel.
-        let unpadded =
-            PlainPacket::parse(frame, 0).and_then(|it| frame.get(..usize::from(it.len) + 14));
-        (&*self.tap).write(unpadded.unwrap_or(frame)).is_ok()
+        let len = packet.as_ref().map_or(ip.len(), |it| it.len);
+        if len <= usize::from(mtu) {
+            return self.write_tap(frame, len);
+        }
+        let fragments = packet.and_then(|it| Fragments::new(ip, &it, mtu.into()));
+        self.send_fragments(header, ip, &fragments.ok_or(DropReason::TooBig)?)
     }
+
+    #[cold]
+    #[inline(never)]
+    fn send_fragments(
+        &self,
+        header: &[u8; ethernet::HEADER_LEN],
+        ip: &[u8],
+        fragments: &Fragments,
+    ) -> Result<(), DropReason> {
+        let mut frame = [0; JUMBO_BUFFER_SIZE as usize];
+        (0..fragments.count()).try_for_each(|index| {
+            let (start, rest) = frame.split_at_mut(header.len());
+            start.copy_from_slice(header);
+            let len = fragments.write(index, ip, rest);
+            self.write_tap(&frame, len.ok_or(DropReason::Malformed)?)
+        })
+    }
+
+    /// Writes a frame's Ethernet header, and the next `len` bytes.
+    fn write_tap(&self, frame: &[u8], len: usize) -> Result<(), DropReason> {
+        let frame = frame.get(..ethernet::HEADER_LEN + len);
+        let written = (&*self.tap).write(frame.ok_or(DropReason::Malformed)?);
+        written.map(drop).map_err(|_| DropReason::PuntFailed)
+    }
+}
+
+fn parse_ip(frame: &[u8]) -> Option<IpPacket> {
+    let ether_type = Ethernet::parse(frame)?.ether_type;
+    IpPacket::parse(frame.get(ethernet::HEADER_LEN..)?, ether_type).ok()
 }
 
 /// The rings to the client.

@@ -11,9 +11,10 @@ use super::BATCH;
 use super::io::{ReceivedPacket, WorkerIo};
 use crate::drop_reason::DropReason;
 use crate::forward::{
-    Exception, Verdict, WorkerState, originate, prepare_fragments, prepare_punt,
+    Exception, Verdict, WorkerState, originate, prepare_fragments, prepare_punt, reply_on_link,
     reply_with_icmp_error,
 };
+use crate::frame::Frame;
 use crate::tick::Tick;
 use crate::tun::Tun;
 
@@ -35,6 +36,10 @@ pub(super) enum DeferredWork {
         network: NetworkId,
         error: IcmpError,
         reason: DropReason,
+    },
+    /// A memif client's packet exceeds the MTU of its pod's veth, and cannot be fragmented.
+    TooBigForLink {
+        mtu: u16,
     },
 }
 
@@ -94,7 +99,16 @@ impl ExceptionQueue {
                     reason,
                 } => {
                     io.count_drop(received.ingress, reason, &mut received.packet);
-                    self.icmp_error(io, table, state, tick, received, network, error);
+                    self.icmp_error(io, state, tick, received, |frame| {
+                        reply_with_icmp_error(table, frame, network, error)
+                    });
+                }
+                DeferredWork::TooBigForLink { mtu } => {
+                    let ingress = received.ingress;
+                    io.count_drop(ingress, DropReason::TooBig, &mut received.packet);
+                    self.icmp_error(io, state, tick, received, |frame| {
+                        reply_on_link(table, frame, ingress, IcmpError::PacketTooBig { mtu })
+                    });
                 }
             }
         }
@@ -131,27 +145,18 @@ impl ExceptionQueue {
     }
 
     /// Sends an ICMP error about a dropped packet, if the ICMP rate limit allows. The packet must
-    /// already have been counted as dropped.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "a worker's parts, borrowed apart"
-    )]
+    /// already have been counted as dropped. `reply` turns it into the error.
     fn icmp_error(
         &mut self,
         io: &mut WorkerIo,
-        table: &Fib,
         state: &mut WorkerState,
         tick: Tick,
         mut received: ReceivedPacket,
-        network: NetworkId,
-        error: IcmpError,
+        reply: impl FnOnce(&mut Frame<'_>) -> Option<Verdict>,
     ) {
         let bucket = self.icmp_limits.get_mut(usize::from(received.ingress.0));
         let verdict = if bucket.is_some_and(|b| b.take(tick)) {
-            let made = io.edit(&mut received.packet, |frame| {
-                reply_with_icmp_error(table, frame, network, error)
-            });
-            made.flatten()
+            io.edit(&mut received.packet, reply).flatten()
         } else {
             None
         };
@@ -188,7 +193,9 @@ impl ExceptionQueue {
             Some(Ok(fragments)) => fragments,
             Some(Err(Verdict::Exception(Exception::IcmpError { error, reason, .. }))) => {
                 io.count_drop(received.ingress, reason, &mut received.packet);
-                return self.icmp_error(io, table, state, tick, received, network, error);
+                return self.icmp_error(io, state, tick, received, |frame| {
+                    reply_with_icmp_error(table, frame, network, error)
+                });
             }
             _ => return io.drop_packet(received.ingress, DropReason::TooBig, received.packet),
         };

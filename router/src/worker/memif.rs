@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::event::{Timespec, epoll};
+use viaduct_encap::ethernet;
 use viaduct_fib::InterfaceId;
 
 use super::batch::{BatchContext, apply_verdict};
+use super::exceptions::DeferredWork;
 use super::io::{ReceivedPacket, WorkerIo};
 use super::memif_staging::Staging;
 use super::{BATCH, MAX_EXCEPTIONS, Worker};
@@ -190,7 +192,7 @@ impl MemifLinks {
                 continue;
             };
             batch.io.flush();
-            send_ordinary(link, ordinary, batch.io);
+            send_ordinary(link, ordinary, batch);
             calls = calls.saturating_add(1);
             // If it is for another client, the flow's next packet must not overtake it.
             if self.receivers.len() > 1 {
@@ -239,24 +241,27 @@ fn forward_leased<S: IngressSide>(
 
 /// Answers ARP and NDP, and passes any other frame to the ordinary path, which counts it.
 #[inline(never)]
-fn send_ordinary(link: &MemifReceiver, mut received: ReceivedPacket, io: &mut WorkerIo) {
-    let (interface, packet) = (received.ingress, &mut received.packet);
+fn send_ordinary(link: &MemifReceiver, mut received: ReceivedPacket, batch: &mut BatchContext<'_>) {
+    let (io, interface, packet) = (&mut *batch.io, received.ingress, &mut received.packet);
     let reply = io.edit(packet, |frame| {
         answer_neighbour_request(frame, &link.interface.config)
     });
     if reply.flatten().is_some() {
         io.count_received(interface, packet);
-        io.send(interface, received);
-    } else if io.edit(packet, |frame| link.send_ordinary(frame.packet())) == Some(true) {
-        io.release(received.packet);
+        return io.send(interface, received);
+    }
+    let pod = batch.table.interface(interface);
+    let mtu = pod.map_or(u16::MAX, |it| it.mtu);
+    let sent = io.edit(packet, |frame| link.send_ordinary(frame.packet(), mtu));
+    let Err(reason) = sent.unwrap_or(Err(DropReason::Malformed)) else {
+        return io.release(received.packet);
+    };
+    io.count_received(interface, packet);
+    if reason == DropReason::TooBig {
+        io.edit(packet, |frame| frame.pull(ethernet::HEADER_LEN));
+        let work = DeferredWork::TooBigForLink { mtu };
+        batch.exceptions.push(io, received, work);
     } else {
-        io.count_received(interface, packet);
-        let is_runt = (packet.len as usize) < viaduct_encap::ethernet::HEADER_LEN;
-        let reason = if is_runt {
-            DropReason::Malformed
-        } else {
-            DropReason::PuntFailed
-        };
         io.drop_packet(interface, reason, received.packet);
     }
 }

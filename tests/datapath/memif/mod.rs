@@ -5,6 +5,7 @@ mod commands;
 mod diagnostics;
 mod forwarding;
 mod lifecycle;
+mod oversized;
 mod protections;
 mod raw_client;
 mod rig;

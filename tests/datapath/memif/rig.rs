@@ -81,6 +81,21 @@ impl<const NODES: usize> Rig<NODES> {
         &self.cluster.agents[0]
     }
 
+    /// Isolates `app` in both directions, except for UDP to [`PORT`].
+    pub(super) fn isolate_app(&self) {
+        let rules = json!([{ "ports": [{ "protocol": "UDP", "port": PORT }] }]);
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": { "name": "app", "namespace": "shop" },
+            "spec": {
+                "podSelector": { "matchLabels": { "app": "app" } },
+                "ingress": rules, "egress": rules,
+            },
+        });
+        (self.cluster.bed).manifest("policy.yaml", &policy.to_string());
+        wait_for("the policy", || self.agent().status().isolated == 1);
+    }
+
     /// Returns whether a series of round trips takes the `expected` paths from `pod` and to it.
     pub(super) fn takes(&self, pod: &Pod, flow: &mut Flow, expected: [Path; 2]) -> bool {
         let counts = self.agent().count_memif(pod, || {
