@@ -12,6 +12,7 @@ use crossbeam::channel::Sender;
 use crossbeam::queue::ArrayQueue;
 use rustix::event::epoll;
 use viaduct_encap::ethernet::{self, Ethernet};
+use viaduct_encap::flow::flow_hash;
 use viaduct_encap::{Fragments, IpPacket};
 
 use super::flow_id::PlainPacket;
@@ -180,9 +181,19 @@ impl MemifReceiver {
     }
 }
 
+#[inline(never)]
 fn parse_ip(frame: &[u8]) -> Option<IpPacket> {
     let ether_type = Ethernet::parse(frame)?.ether_type;
     IpPacket::parse(frame.get(ethernet::HEADER_LEN..)?, ether_type).ok()
+}
+
+/// One worker's view of a receive queue of the client.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Queue {
+    /// The index of this worker's ring.
+    Own(u8),
+    /// The index of the worker that has the ring.
+    OfWorker(usize),
 }
 
 /// The rings to the client.
@@ -191,8 +202,8 @@ pub(crate) struct MemifSender {
     pub(crate) interface: Arc<EndpointState>,
     pub(super) connection: Arc<Connection>,
     pub(super) rings: Vec<(Ring, OwnedFd)>,
-    /// The worker that sends for this one, if this one has no ring.
-    pub(crate) delegate: Option<usize>,
+    /// All of the client's queues, in its order.
+    pub(super) queues: Vec<Queue>,
     /// The packets since the last flush.
     pub(super) queued: u64,
 }
@@ -218,12 +229,12 @@ impl MemifSender {
             }
     }
 
-    /// Copies a frame to its flow's ring.
-    pub(crate) fn send(&mut self, frame: &mut [u8]) -> Result<(), DropReason> {
+    /// Addresses a frame to the client, and copies it to a ring.
+    pub(crate) fn send(&mut self, ring: u8, frame: &mut [u8]) -> Result<(), DropReason> {
         if let Some((mac, destination)) = self.client_mac().zip(frame.first_chunk_mut()) {
             *destination = mac;
         }
-        self.write(self.select_ring(frame), frame)
+        self.write(ring, frame)
     }
 
     /// Returns the destination MAC that frames get, unless they keep theirs.
@@ -248,12 +259,19 @@ impl MemifSender {
         Ok(())
     }
 
-    pub(crate) fn select_ring(&self, frame: &[u8]) -> u8 {
-        if self.rings.len() == 1 {
-            return 0;
+    /// Selects the queue of a frame's flow. As with RSS, the result depends only on the headers,
+    /// not on the worker or the path. Fragments are hashed by their addresses.
+    #[inline]
+    pub(crate) fn select_queue(&self, frame: &[u8]) -> Queue {
+        if let &[only] = self.queues.as_slice() {
+            return only;
         }
-        let hash = PlainPacket::parse(frame, 0).map_or(0, |it| it.flow.hash([1, 3, 5, 7]));
-        (((hash >> 48) as usize * self.rings.len()) >> 16).to_le_bytes()[0]
+        let hash = match PlainPacket::parse(frame, 0) {
+            Some(packet) => (packet.flow.hash([1, 3, 5, 7]) >> 48) as usize,
+            None => parse_ip(frame).map_or(0, |it| flow_hash(&it) as usize >> 16),
+        };
+        let queue = self.queues.get((hash * self.queues.len()) >> 16);
+        queue.copied().unwrap_or(Queue::Own(0))
     }
 
     /// Publishes the queued frames, and wakes the client if it sleeps.

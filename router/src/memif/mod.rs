@@ -5,7 +5,8 @@
 //!
 //! - `server` runs one thread per port, which accepts a client and checks its `handshake`
 //!   against the node's `budget`.
-//! - Each worker gets a `link` with its share of the `ring`s.
+//! - Each worker gets a `link` with its share of the `ring`s. A flow's hash selects its ring, and
+//!   other workers hand its packets to that ring's worker.
 //! - A packet takes the pod's *ordinary path*, through its veth (`ordinary_path`), unless the flow
 //!   table has granted the worker a lease on its flow (`leases`).
 
@@ -29,7 +30,7 @@ mod tests;
 
 pub use self::client::{Client, ClientOptions};
 pub(crate) use self::leases::{Egress, Leases};
-pub(crate) use self::link::{LinkInbox, MemifLink, MemifReceiver, MemifSender};
+pub(crate) use self::link::{LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 pub use self::message::Message;
 pub(crate) use self::neighbour::answer_neighbour_request;
 pub use self::port::{MemifEndpoint, MemifStatus};

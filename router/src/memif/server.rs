@@ -23,7 +23,7 @@ use super::budget::Budget;
 use super::handshake::{Disconnect, HELLO, Handshake};
 use super::interrupt::Interrupter;
 use super::leases::Leases;
-use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender};
+use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 use super::message::Message;
 use super::ordinary_path::{self, OrdinaryPath};
 use super::port::{EndpointState, MemifEndpoint, MemifStatus};
@@ -359,6 +359,10 @@ impl InterfaceThread {
         let taps: Vec<_> = taps.into_iter().map(Arc::new).collect();
         let receivers = rx_workers.len().min(workers);
         let slots = handshake.reserve_leases(receivers);
+        let queue = |rank, ring: usize| match u8::try_from(ring / workers) {
+            Ok(index) if ring % workers == rank => Queue::Own(index),
+            _ => Queue::OfWorker(worker_of(ring)),
+        };
         let new_link = |rank| MemifLink {
             receiver: Box::new(MemifReceiver {
                 interface: Arc::clone(&self.interface),
@@ -377,7 +381,7 @@ impl InterfaceThread {
                 interface: Arc::clone(&self.interface),
                 connection: Arc::clone(connection),
                 rings: Vec::new(),
-                delegate: (rank >= senders).then(|| worker_of(rank % senders)),
+                queues: (0..tx_workers.len()).map(|it| queue(rank, it)).collect(),
                 queued: 0,
             }),
         };

@@ -1,4 +1,4 @@
-//! Hands off packets for a memif client to another worker, when this one has none of its rings.
+//! Hands off packets for a memif client to another worker, which has the ring of their flow.
 //!
 //! A frame cannot move between workers, because each worker's sockets use only its own UMEM. The
 //! packet is copied into a preallocated buffer, and the other worker copies it into one of its
@@ -30,7 +30,8 @@ const SENDERS: usize = 4;
 pub(crate) struct HandoffPacket {
     buffer: Box<[u8]>,
     len: usize,
-    pub(super) ingress: InterfaceId,
+    /// `None` for a frame from a client's ordinary path, which is already counted as delivered.
+    pub(super) ingress: Option<InterfaceId>,
     pub(super) egress: InterfaceId,
     /// Index of the worker that owns the buffer.
     owner: usize,
@@ -108,8 +109,11 @@ impl Mailbox {
     /// Counts the packets left in the mailbox as dropped. Call this after all workers have exited.
     pub(crate) fn abandon(&self, counters: &WorkerCounters) {
         while let Some(handed) = self.arrived.pop() {
+            let Some(ingress) = handed.ingress else {
+                continue;
+            };
             counters.taken_over.add(1);
-            if let Some(interface) = counters.interfaces.get(usize::from(handed.ingress.0)) {
+            if let Some(interface) = counters.interfaces.get(usize::from(ingress.0)) {
                 interface.drop(DropReason::UnknownPort);
             }
         }
@@ -154,7 +158,7 @@ impl Handoff {
         &mut self,
         to: usize,
         packet: &[u8],
-        ingress: InterfaceId,
+        ingress: Option<InterfaceId>,
         egress: InterfaceId,
     ) -> bool {
         let (Some(own), Some(other)) = (self.own(), self.mailboxes.get(to)) else {
@@ -284,7 +288,7 @@ mod tests {
     }
 
     fn give(from: &mut Handoff, to: usize, packet: &[u8]) -> bool {
-        from.send(to, packet, POD, InterfaceId::UNDERLAY)
+        from.send(to, packet, Some(POD), InterfaceId::UNDERLAY)
     }
 
     fn empty_buffers(all: &[Mailbox], worker: usize) -> usize {
@@ -304,7 +308,7 @@ mod tests {
                 assert_eq!(handed.packet(), [round, n, 7]);
                 assert_eq!(
                     (handed.ingress, handed.egress),
-                    (POD, InterfaceId::UNDERLAY)
+                    (Some(POD), InterfaceId::UNDERLAY)
                 );
                 b.recycle(handed);
             }

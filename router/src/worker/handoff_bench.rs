@@ -40,7 +40,7 @@ impl HandoffPair {
     ) -> usize {
         for packet in packets {
             self.sender
-                .send(1, packet, InterfaceId(1), InterfaceId::UNDERLAY);
+                .send(1, packet, Some(InterfaceId(1)), InterfaceId::UNDERLAY);
         }
         self.sender.wake();
         let mut passed = 0usize;

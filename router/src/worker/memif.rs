@@ -268,22 +268,16 @@ fn send_ordinary(link: &MemifReceiver, mut received: ReceivedPacket, batch: &mut
 
 /// Moves one frame from the ordinary path to the client. Returns `None` if none waits.
 fn read_tap(link: &MemifReceiver, io: &mut WorkerIo) -> Option<()> {
-    let pod = &link.interface.config;
     let mut packet = io.empty_packet(usize::MAX)?;
-    let is_for_pod = io.edit(&mut packet, |frame| {
+    let read = io.edit(&mut packet, |frame| {
         let len = (&*link.tap).read(frame.packet_and_tailroom()).ok()?;
-        // The pod's kernel may send its own neighbour discovery.
-        Some(
-            frame
-                .set_bounds(frame.start(), len)?
-                .starts_with(&pod.mac.0),
-        )
+        frame.set_bounds(frame.start(), len).map(drop)
     });
-    if is_for_pod == Some(Some(true)) {
-        io.deliver_ordinary(pod.interface, &mut packet);
+    if read.flatten().is_some() {
+        io.deliver_ordinary(link.interface.config.interface, &mut packet);
     }
     io.release(packet);
-    is_for_pod.flatten().map(drop)
+    read.flatten()
 }
 
 impl Worker {

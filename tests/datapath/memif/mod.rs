@@ -7,5 +7,6 @@ mod forwarding;
 mod lifecycle;
 mod oversized;
 mod protections;
+mod queues;
 mod raw_client;
 mod rig;

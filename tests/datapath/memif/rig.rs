@@ -81,6 +81,12 @@ impl<const NODES: usize> Rig<NODES> {
         &self.cluster.agents[0]
     }
 
+    /// Frees the memif port of `app` for another client.
+    pub(super) fn disconnect_app(&mut self) {
+        self.apps[0].disconnect();
+        self.cluster.pods[0].namespace.await_no_memif_tap();
+    }
+
     /// Isolates `app` in both directions, except for UDP to [`PORT`].
     pub(super) fn isolate_app(&self) {
         let rules = json!([{ "ports": [{ "protocol": "UDP", "port": PORT }] }]);

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use viaduct_fib::InterfaceId;
 
 use super::{ReceivedPacket, WorkerIo};
-use crate::memif::MemifSender;
+use crate::drop_reason::DropReason;
+use crate::memif::{MemifSender, Queue};
+use crate::worker::handoff::HandoffPacket;
 use crate::xsk::UmemPacket;
 
 impl WorkerIo {
@@ -36,8 +38,10 @@ impl WorkerIo {
     pub(in crate::worker) fn memif_ring(&self, to: InterfaceId, frame: &[u8]) -> Option<u8> {
         let sender = self.memif.get(usize::from(to.0))?.as_ref()?;
         let is_limited = *self.ingress_limits.get(usize::from(to.0))?;
-        (sender.delegate.is_none() && sender.accepts(frame, is_limited))
-            .then(|| sender.select_ring(frame))
+        match sender.select_queue(frame) {
+            Queue::Own(ring) if sender.accepts(frame, is_limited) => Some(ring),
+            _ => None,
+        }
     }
 
     /// Adds packets to the rate by which the worker decides whether to sleep.
@@ -67,9 +71,14 @@ impl WorkerIo {
         if !sender.accepts(frame, is_limited || self.sends_followers) {
             return Some(received);
         }
-        if let Some(via) = sender.delegate {
-            self.hand_off(via, to, received);
-        } else if let Err(reason) = sender.send(frame) {
+        let ring = match sender.select_queue(frame) {
+            Queue::Own(ring) => ring,
+            Queue::OfWorker(via) => {
+                self.hand_off(via, to, received);
+                return None;
+            }
+        };
+        if let Err(reason) = sender.send(ring, frame) {
             self.drop_packet(to, reason, received.packet);
         } else {
             self.count_sent(to, received.packet.len);
@@ -83,11 +92,36 @@ impl WorkerIo {
         let Some(Some(sender)) = self.memif.get_mut(usize::from(to.0)) else {
             return;
         };
-        if let Some(Err(reason)) = self.area.edit(packet, |frame| sender.send(frame.packet())) {
+        let result = self.area.edit(packet, |frame| {
+            let frame = frame.packet();
+            // The pod's kernel may send its own neighbour discovery. After a hand-off, the port ID
+            // may belong to another pod.
+            if !frame.starts_with(&sender.interface.config.mac.0) {
+                return Ok(());
+            }
+            match sender.select_queue(frame) {
+                Queue::Own(ring) => sender.send(ring, frame).inspect(|()| {
+                    sender.interface.tx_ordinary.fetch_add(1, Relaxed);
+                }),
+                Queue::OfWorker(via) if self.handoff.send(via, frame, None, to) => Ok(()),
+                Queue::OfWorker(_) => Err(DropReason::HandoffFull),
+            }
+        });
+        if let Some(Err(reason)) = result {
             self.counters(to).inspect(|it| it.originated.add(1));
             self.count_drop(to, reason, packet);
-        } else {
-            sender.interface.tx_ordinary.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Delivers a frame that another worker has read from the ordinary path.
+    pub(super) fn accept_ordinary(&mut self, handed: &HandoffPacket) {
+        if let Some(mut packet) = self.empty_packet(handed.packet().len()) {
+            self.edit(&mut packet, |frame| frame.replace(handed.packet()));
+            self.deliver_ordinary(handed.egress, &mut packet);
+            self.release(packet);
+        } else if let Some(counters) = self.counters(handed.egress) {
+            counters.originated.add(1);
+            counters.drop(DropReason::NoFrame);
         }
     }
 

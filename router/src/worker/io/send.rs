@@ -150,7 +150,7 @@ impl WorkerIo {
             ..
         } = received;
         let frame = self.area.frame(&mut packet);
-        if !frame.is_some_and(|mut f| self.handoff.send(via, f.packet(), ingress, to)) {
+        if !frame.is_some_and(|mut f| self.handoff.send(via, f.packet(), Some(ingress), to)) {
             return self.drop_packet(ingress, DropReason::HandoffFull, packet);
         }
         self.shared.counters.handed_over.add(1);
@@ -176,8 +176,10 @@ impl WorkerIo {
     /// Copies a packet that another worker handed off into one of this worker's UMEM frames, and
     /// queues the copy for transmission.
     fn accept(&mut self, handed: &HandoffPacket) {
+        let Some(ingress) = handed.ingress else {
+            return self.accept_ordinary(handed);
+        };
         self.shared.counters.taken_over.add(1);
-        let ingress = handed.ingress;
         let Some(mut packet) = self.empty_packet(handed.packet().len()) else {
             if let Some(c) = self.counters(ingress) {
                 c.drop(DropReason::NoFrame);
