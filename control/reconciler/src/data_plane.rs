@@ -335,6 +335,8 @@ pub struct MemifPod<'a> {
     pub veth: VethEnds,
     /// The pod's addresses, memif ports and network namespace.
     pub endpoint: &'a Endpoint,
+    /// The prefixes of the pod's source grants.
+    pub granted_sources: &'a [IpNet],
 }
 
 /// An error from the datapath. Operators see only this error's own message and not its chain of

@@ -3,12 +3,14 @@
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use libbpf_rs::libbpf_sys::{bpf_prog_test_run_opts, bpf_test_run_opts};
 use libbpf_rs::{MapCore, MapFlags, Object, OpenObject};
 use zerocopy::{FromZeros, IntoBytes};
 
 use super::BpfDatapath;
 use super::gauges::MapGauge;
+use super::keys::to_mapped_octets;
 use super::libbpf::SharedMaps;
 
 pub(super) const SHARED_MAPS: [&str; 19] = [
@@ -107,30 +109,38 @@ impl BpfDatapath {
     }
 }
 
-/// Loads the program that steers between a TAP device and an interface. Also returns the gauge of
-/// its map, whose name has `host_ifindex`, because each pod has its own.
+/// Loads the program that steers between a TAP device and an interface. Also returns the gauges of
+/// its maps, whose names have `host_ifindex`, because each pod has its own.
 pub(crate) fn load_memif_steering(
     tap: u32,
     interface: u32,
     to_ingress: bool,
     port_bits: &[u8],
+    prefixes: &[IpNet],
     host_ifindex: u32,
-) -> Result<(OwnedFd, Option<Arc<MapGauge>>), String> {
+) -> Result<(OwnedFd, Vec<Arc<MapGauge>>), String> {
     let elf = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/memif_tap.bpf.o"));
     let object = SharedMaps::default().load(elf, |it| {
-        create_maps(it, &["memif_config", "memif_fragments"])
+        create_maps(it, &["memif_config", "memif_fragments", "memif_prefixes"])
     })?;
     let config = [[tap, interface, to_ingress.into()].as_bytes(), port_bits].concat();
-    let map = object
-        .maps()
-        .find(|it| it.name() == "memif_config")
-        .ok_or("the object is incomplete")?;
-    map.update(&[0; 4], &config, MapFlags::ANY)
-        .map_err(|e| e.to_string())?;
-    let path = format!("memif/{host_ifindex}/memif_fragments");
-    let fragments = object.maps().find(|it| it.name() == "memif_fragments");
-    let gauge = fragments.and_then(|it| MapGauge::counted(&path, it.as_fd()));
-    Ok((only_program(&object)?, gauge))
+    let map = |name: &str| {
+        let found = object.maps().find(|it| it.name() == name);
+        found.ok_or("the object is incomplete")
+    };
+    (map("memif_config")?.update(&[0; 4], &config, MapFlags::ANY)).map_err(|e| e.to_string())?;
+    let trie = map("memif_prefixes")?;
+    for prefix in prefixes {
+        let bits = 128 - u32::from(prefix.max_prefix_len() - prefix.prefix_len());
+        let key = [bits.as_bytes(), &to_mapped_octets(prefix.network())].concat();
+        (trie.update(&key, &[1], MapFlags::ANY)).map_err(|e| e.to_string())?;
+    }
+    let path = |name| format!("memif/{host_ifindex}/{name}");
+    let trie_gauge = MapGauge::new(&path("memif_prefixes"), trie.max_entries() as usize);
+    trie_gauge.set(prefixes.len());
+    let fragments = MapGauge::counted(&path("memif_fragments"), map("memif_fragments")?.as_fd());
+    let gauges = fragments.into_iter().chain([trie_gauge]).collect();
+    Ok((only_program(&object)?, gauges))
 }
 
 fn create_maps(object: &mut OpenObject, names: &[&str]) -> libbpf_rs::Result<()> {

@@ -65,7 +65,7 @@ fn the_verifier_accepts_the_forwarding_programs() {
         let mut programs = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
         if features.memif {
             programs.load_lease_programs(1).unwrap();
-            load_memif_steering(1, 2, false, &[0; 2 * 8192], 3).unwrap();
+            load_memif_steering(1, 2, false, &vec![0; 4 * 8192], &[], 3).unwrap();
         }
         // The loader hides a rejection by trying again without this setting.
         assert_eq!(programs.reads_kernel, super::has_btf());
@@ -155,7 +155,7 @@ fn every_bounded_map_has_a_gauge() {
         SocketPrograms::load(pins.path(), 16, 16, true).unwrap(),
         DsrProgram::load(pins.path(), 8472).unwrap(),
         encryption::EncryptionPrograms::load(constants, "".as_ref()).unwrap(),
-        load_memif_steering(1, 2, false, &[0; 2 * 8192], 3).unwrap(),
+        load_memif_steering(1, 2, false, &vec![0; 4 * 8192], &[], 3).unwrap(),
     );
     let gauges: BTreeSet<_> = MapGauge::all().iter().map(|it| it.name.clone()).collect();
     let mut missing = bounded_maps();

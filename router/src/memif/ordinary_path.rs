@@ -35,7 +35,7 @@ pub(super) fn find_interface(pod: &MemifEndpoint) -> io::Result<u32> {
 /// The steering to a TAP device. That lasts until its last queue is closed.
 pub(super) struct OrdinaryPath {
     filter: Option<TcFilter>,
-    _gauge: Option<Arc<MapGauge>>,
+    _gauges: Vec<Arc<MapGauge>>,
 }
 
 impl OrdinaryPath {
@@ -58,10 +58,15 @@ impl OrdinaryPath {
         };
         let queues = (0..queues).map(open).collect::<io::Result<_>>()?;
         let tap = if_nametoindex(TAP_NAME)?;
-        let (bits, host_ifindex) = (&endpoint.port_bits, endpoint.config.ifindex);
-        let loaded =
-            load_memif_steering(tap, interface, endpoint.is_underlay(), bits, host_ifindex);
-        let (program, gauge) = loaded.map_err(io::Error::other)?;
+        let loaded = load_memif_steering(
+            tap,
+            interface,
+            endpoint.is_underlay(),
+            &endpoint.port_bits,
+            &endpoint.config.prefixes,
+            endpoint.config.ifindex,
+        );
+        let (program, gauges) = loaded.map_err(io::Error::other)?;
         clsact::attach_to_owned_device(tap, program.as_fd())?;
         link::set_tx_queue_len(tap, QUEUE_LEN)?;
         bring_up(tap)?;
@@ -76,7 +81,7 @@ impl OrdinaryPath {
         };
         let path = Self {
             filter: (!endpoint.is_underlay()).then(attach).transpose()?,
-            _gauge: gauge,
+            _gauges: gauges,
         };
         Ok((path, queues))
     }

@@ -1,6 +1,6 @@
 //! The configuration and the state of a pod's memif port.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -8,8 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use ipnet::IpNet;
 use viaduct_encap::MacAddr;
 use viaduct_fib::InterfaceId;
+
+/// The size of a table with one bit for each port.
+const TABLE_BYTES: usize = 8192;
 
 /// A pod interface that has a memif port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +34,12 @@ pub struct MemifEndpoint {
     pub tcp: Vec<RangeInclusive<u16>>,
     /// The UDP ports whose packets the client receives.
     pub udp: Vec<RangeInclusive<u16>>,
+    /// The SCTP ports whose packets the client receives.
+    pub sctp: Vec<RangeInclusive<u16>>,
+    /// The other IP protocols that the client receives. ICMP includes ICMPv6.
+    pub protocols: BTreeSet<u8>,
+    /// The granted prefixes whose packets the client receives, of any protocol.
+    pub prefixes: Vec<IpNet>,
 }
 
 /// The state and the counters of a memif port.
@@ -67,7 +77,7 @@ pub struct MemifStatus {
 #[derive(Debug)]
 pub(crate) struct EndpointState {
     pub(crate) config: MemifEndpoint,
-    /// One bit for each TCP port, and then for each UDP port.
+    /// The tables of the TCP, UDP and SCTP ports, and of the protocol numbers.
     pub(super) port_bits: Vec<u8>,
     pub(super) is_removed: AtomicBool,
     /// Whether the pod has lost or changed the port. An agent that exits only removes it.
@@ -82,8 +92,11 @@ pub(crate) struct EndpointState {
 
 impl EndpointState {
     pub(super) fn new(config: MemifEndpoint) -> Self {
-        let mut port_bits = vec![0; 2 * 8192];
-        for (bits, ranges) in port_bits.chunks_mut(8192).zip([&config.tcp, &config.udp]) {
+        let numbers = config.protocols.iter().copied().map(u16::from);
+        let protocols: Vec<_> = numbers.map(|it| it..=it).collect();
+        let tables = [&config.tcp, &config.udp, &config.sctp, &protocols];
+        let mut port_bits = vec![0; tables.len() * TABLE_BYTES];
+        for (bits, ranges) in port_bits.chunks_mut(TABLE_BYTES).zip(tables) {
             for port in ranges.iter().cloned().flatten() {
                 bits[usize::from(port / 8)] |= 1 << (port % 8);
             }
@@ -111,7 +124,7 @@ impl EndpointState {
     pub(super) fn has_port(&self, is_udp: bool, port: u16) -> bool {
         let bits = self
             .port_bits
-            .get(usize::from(is_udp) * 8192 + usize::from(port / 8));
+            .get(usize::from(is_udp) * TABLE_BYTES + usize::from(port / 8));
         bits.is_some_and(|it| it >> (port % 8) & 1 != 0)
     }
 

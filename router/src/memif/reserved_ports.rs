@@ -23,7 +23,8 @@ impl ReservedPorts {
     pub(super) fn reserve(pod: &MemifEndpoint) -> io::Result<Self> {
         let before = read(RESERVED)?;
         let free = &read(EPHEMERAL)? - &before;
-        let wanted: BTreeSet<_> = pod.tcp.iter().chain(&pod.udp).cloned().flatten().collect();
+        let ranges = pod.tcp.iter().chain(&pod.udp).chain(&pod.sctp);
+        let wanted: BTreeSet<_> = ranges.cloned().flatten().collect();
         if !(MIN_EPHEMERAL_PORTS..free.len()).contains(&free.difference(&wanted).count()) {
             return Ok(Self(BTreeSet::new()));
         }

@@ -1,5 +1,7 @@
 //! The control plane's API to the memif ports.
 
+use std::collections::BTreeSet;
+
 use viaduct_fib::InterfaceId;
 
 use super::Router;
@@ -42,6 +44,9 @@ impl Router {
             addresses: Vec::new(),
             tcp: Vec::new(),
             udp: Vec::new(),
+            sctp: Vec::new(),
+            protocols: BTreeSet::new(),
+            prefixes: Vec::new(),
         })
     }
 }

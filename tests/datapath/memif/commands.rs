@@ -45,7 +45,7 @@ fn add_and_restart(released: Option<String>) {
     let node = bed.node(1, 1);
     let (pod, near) = (bed.pod(&node, "app", 2), bed.pod(&node, "near", 3));
     let mut agent = bed.agent_with(&node, &[&near], &[], &setup());
-    add_pod(&agent, &pod, &format!("udp:{PORT}"));
+    add_pod(&agent, &pod, &format!("esp,udp:{PORT}"));
     let mut app = bed.memif_app(&pod);
     let _server = app.namespace.serve("app", &[PORT]);
     let mut check = |agent: &TestAgent| {
@@ -63,6 +63,7 @@ fn add_and_restart(released: Option<String>) {
     pod.namespace.await_no_memif_tap();
     agent.start();
     check(&agent);
+    assert_eq!(agent.memif(&pod).ports, format!("udp:{PORT},esp"));
 
     if released.is_some() {
         agent.stop();

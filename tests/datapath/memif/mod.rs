@@ -7,6 +7,7 @@ mod forwarding;
 mod lifecycle;
 mod oversized;
 mod protections;
+mod protocols;
 mod queues;
 mod raw_client;
 mod rig;

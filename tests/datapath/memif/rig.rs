@@ -87,6 +87,16 @@ impl<const NODES: usize> Rig<NODES> {
         self.cluster.pods[0].namespace.await_no_memif_tap();
     }
 
+    /// Changes the annotation of `app`, and waits until its previous port has closed.
+    pub(super) fn annotate_app(&mut self, items: &str) {
+        self.disconnect_app();
+        let (app, bed) = (&self.cluster.pods[0].namespace, &self.cluster.bed);
+        let client = app.memif_client(&ClientOptions::default());
+        let objects = std::fs::read_to_string(bed.manifests().join("pods.yaml")).unwrap();
+        bed.manifest("pods.yaml", &objects.replacen(MEMIF_PORTS, items, 1));
+        wait_for("the disconnection", || !client.is_connected());
+    }
+
     /// Isolates `app` in both directions, except for UDP to [`PORT`].
     pub(super) fn isolate_app(&self) {
         let rules = json!([{ "ports": [{ "protocol": "UDP", "port": PORT }] }]);

@@ -211,7 +211,8 @@ impl DataPlane for RouterDataPlane {
 
     fn set_memif_pods(&mut self, pods: &[MemifPod<'_>]) {
         let interfaces = pods.iter().filter_map(|pod| {
-            let ranges = pod.endpoint.memif_ports.clone()?;
+            let ports = pod.endpoint.memif_ports.clone()?;
+            let prefixes = ports.granted.then(|| pod.granted_sources.to_vec());
             Some(MemifEndpoint {
                 interface: pod.id,
                 ifindex: pod.veth.ifindex,
@@ -219,8 +220,11 @@ impl DataPlane for RouterDataPlane {
                 mac: pod.veth.mac,
                 gateway_mac: pod.veth.gateway_mac,
                 addresses: pod.endpoint.addresses.clone(),
-                tcp: ranges.tcp,
-                udp: ranges.udp,
+                tcp: ports.tcp,
+                udp: ports.udp,
+                sctp: ports.sctp,
+                protocols: ports.protocols,
+                prefixes: prefixes.unwrap_or_default(),
             })
         });
         self.router.lock().set_memif_ports(interfaces.collect());

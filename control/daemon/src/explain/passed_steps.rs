@@ -1,9 +1,11 @@
 //! Describes each step that a packet passes.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 
 use viaduct_api::explain::{ProbeProtocol, StepKind};
 use viaduct_api::policy::{PolicyWhy, TierAction};
+use viaduct_config::MemifPorts;
 use viaduct_encap::ethernet;
 use viaduct_router::{Exception, Verdict};
 
@@ -92,13 +94,16 @@ impl EvaluatedCase<'_> {
         let sender = find(self.from).filter(|it| it.status.client.is_some());
         let sender = sender.map(|_| "the sender's memif client gets the same verdict".to_owned());
         let receiver = find(self.to).map(|it| {
-            let ranges = match facts.protocol {
-                Some(ProbeProtocol::Tcp) => it.ranges.tcp.as_slice(),
-                Some(ProbeProtocol::Udp) => it.ranges.udp.as_slice(),
-                _ => &[],
-            };
             let port = facts.ports.map_or(0, |(_, port)| port);
-            if !ranges.iter().any(|range| range.contains(&port)) {
+            let has_port = |all: &[RangeInclusive<u16>]| all.iter().any(|it| it.contains(&port));
+            let is_listed = match facts.protocol {
+                Some(ProbeProtocol::Tcp) => has_port(&it.ranges.tcp),
+                Some(ProbeProtocol::Udp) => has_port(&it.ranges.udp),
+                Some(ProbeProtocol::Sctp) => has_port(&it.ranges.sctp),
+                Some(ProbeProtocol::Icmp) => it.ranges.protocols.contains(&MemifPorts::ICMP),
+                None => return format!("the pod's memif is for {}", it.ranges),
+            };
+            if !is_listed {
                 format!("the pod's kernel receives it: memif is for {}", it.ranges)
             } else if it.status.client.is_some() {
                 "the pod's memif client receives it".to_owned()

@@ -74,7 +74,12 @@ impl InterfaceTable {
         let pods = self.0.iter().filter_map(|(&id, interface)| {
             let endpoint = &interface.options.endpoint;
             let veth = interface.veth.filter(|_| endpoint.memif_ports.is_some())?;
-            Some(MemifPod { id, veth, endpoint })
+            Some(MemifPod {
+                id,
+                veth,
+                endpoint,
+                granted_sources: &interface.options.granted_sources,
+            })
         });
         pods.collect()
     }

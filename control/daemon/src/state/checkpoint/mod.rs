@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use viaduct_cni::hash::fnv1a;
 use viaduct_cni::protocol::{AddResult, AttachmentId, PodName, PortMapping};
-use viaduct_config::{ConfigEntry, Endpoint, PodEntry, RuntimeConfig};
+use viaduct_config::{ConfigEntry, Endpoint, MemifPorts, PodEntry, RuntimeConfig};
 use viaduct_encap::MacAddr;
 use viaduct_netlink::{Kernel, LinkInfo};
 use viaduct_reconciler::{InterfaceId, NetnsId};
@@ -158,7 +158,11 @@ struct CheckpointFile {
 struct MemifKeys {
     /// The pod's index in `commands`.
     command: usize,
+    /// Only the TCP and UDP ports. Release 0.3.0 would disconnect a pod for any other item.
     ports: Option<String>,
+    /// The whole value of `memif_ports`, if it differs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    items: Option<String>,
     netns: String,
 }
 
@@ -169,10 +173,14 @@ impl MemifKeys {
             let ConfigEntry::Pod(pod) = &mut it.entry else {
                 return None;
             };
+            let netns = pod.netns.take()?;
+            let items = pod.memif_ports.take();
+            let ports = items.as_deref().and_then(tcp_and_udp_ports);
             Some(Self {
                 command,
-                netns: pod.netns.take()?,
-                ports: pod.memif_ports.take(),
+                items: items.filter(|it| Some(it) != ports.as_ref()),
+                ports,
+                netns,
             })
         });
         keys.collect()
@@ -181,9 +189,21 @@ impl MemifKeys {
     fn restore(self, commands: &mut [CheckpointEntry]) {
         let entry = commands.get_mut(self.command).map(|it| &mut it.entry);
         if let Some(ConfigEntry::Pod(pod)) = entry {
-            (pod.memif_ports, pod.netns) = (self.ports, Some(self.netns));
+            // A later release may have stored items that this one does not know.
+            let items = self.items.filter(|it| it.parse::<MemifPorts>().is_ok());
+            (pod.memif_ports, pod.netns) = (items.or(self.ports), Some(self.netns));
         }
     }
+}
+
+fn tcp_and_udp_ports(items: &str) -> Option<String> {
+    let MemifPorts { tcp, udp, .. } = items.parse().ok()?;
+    let ports = MemifPorts {
+        tcp,
+        udp,
+        ..MemifPorts::default()
+    };
+    Some(ports.to_string()).filter(|it| !it.is_empty())
 }
 
 /// The format version. A field that earlier releases can skip needs no new one, which would cost

@@ -168,3 +168,22 @@ fn memif_keys_are_stored_outside_the_pods_entry() {
     checkpoint.write(data, &here).expect("written");
     assert_eq!(fs::read_to_string(&checkpoint.path).expect("text"), text);
 }
+
+#[test]
+fn memif_items_are_stored_beside_the_tcp_and_udp_ports() {
+    let text = include_str!("../../../../../tests/compat/version-1-memif-items.commands");
+    let directory = tempfile::tempdir().expect("a directory");
+    let (checkpoint, here) = (checkpoint(directory.path()), NetnsId::default());
+    fs::write(&checkpoint.path, text).expect("written");
+    let (data, _) = checkpoint.read(&here);
+    let items = data.commands.iter().filter_map(|it| match &it.entry {
+        ConfigEntry::Pod(pod) => pod.memif_ports.as_deref(),
+        ConfigEntry::Route(_) => None,
+    });
+    assert_eq!(
+        items.collect::<Vec<_>>(),
+        ["sctp:38412,udp:2152,granted", "esp"]
+    );
+    checkpoint.write(data, &here).expect("written");
+    assert_eq!(fs::read_to_string(&checkpoint.path).expect("text"), text);
+}
