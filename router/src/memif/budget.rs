@@ -17,9 +17,13 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::param::page_size;
 
 use super::leases::Leases;
+use super::ring::{MAX_RINGS, Ring};
 
 /// One pod may use this fraction of the node's budget.
 const BUDGET_SHARES: u64 = 4;
+/// A pod may add the descriptors of all rings at the clients' default size. Buffers come in powers
+/// of two, so they can then fill its share.
+const RING_ALLOWANCE: u64 = 2 * MAX_RINGS as u64 * Ring::bytes(10) as u64;
 /// One connection's lease tables may use this fraction of the free budget.
 const LEASE_SHARES: u64 = 8;
 /// The most files of one pod. Each takes one of root's inotify watches.
@@ -103,7 +107,7 @@ impl Budget {
         let own_bytes = own_files.clone().map(|it| it.bytes).sum::<u64>();
         let refusal = if known.is_none() && own_files.count() >= MAX_FILES {
             "the pod's open memfds exceed 32"
-        } else if added > self.limit / BUDGET_SHARES - own_bytes {
+        } else if added > self.limit / BUDGET_SHARES + RING_ALLOWANCE - own_bytes {
             "the pod's open memfds exceed a quarter of memif.memory_mb"
         } else if added > 0 && used + own_bytes + 2 * added > self.limit {
             // A pod leaves as much as it takes, so a few large ones cannot shut out the small ones.

@@ -1,5 +1,6 @@
 //! The server's side of the handshake: checks a client's messages, regions and rings.
 
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -9,10 +10,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::budget::Budget;
 use super::message::Message;
 use super::region::Region;
-use super::ring::{COOKIE, MAX_LOG2_SIZE, Ring};
+use super::ring::{COOKIE, MAX_LOG2_SIZE, MAX_RINGS, Ring};
 
 const MAX_REGIONS: u16 = 8;
-const MAX_RINGS: u16 = 16;
 
 pub(super) const HELLO: Message = Message::Hello {
     max_region: MAX_REGIONS - 1,
@@ -25,7 +25,7 @@ pub(super) const HELLO: Message = Message::Hello {
 pub(super) struct Disconnect(pub(super) &'static str, pub(super) String);
 
 impl Disconnect {
-    pub(super) fn new(label: &'static str, text: impl std::fmt::Display) -> Self {
+    pub(super) fn new(label: &'static str, text: impl Display) -> Self {
         Self(label, text.to_string())
     }
 }
@@ -142,17 +142,16 @@ impl<'a> Handshake<'a> {
     }
 
     fn add_region(&mut self, index: u16, size: u64, file: OwnedFd) -> Result<(), Disconnect> {
+        let advice = advice(self.client.as_deref().unwrap_or_default(), index);
+        let refuse = |label, cause: &dyn Display| Disconnect(label, format!("{cause}{advice}"));
         if index >= MAX_REGIONS || usize::from(index) != self.regions.len() {
-            return Err(Disconnect::new(
-                "bad-region",
-                "too many regions, or not in order",
-            ));
+            return Err(refuse("bad-region", &"too many regions, or not in order"));
         }
         let region = Region::map(file.as_fd(), size);
-        let region = region.map_err(|e| Disconnect::new("bad-region", e))?;
+        let region = region.map_err(|e| refuse("bad-region", &e))?;
         let charged = self.budget.charge(self.pod, file.as_fd(), size);
         let key = charged.map_err(|e| match e.kind() {
-            ErrorKind::QuotaExceeded => Disconnect::new("over-budget", e),
+            ErrorKind::QuotaExceeded => refuse("over-budget", &e),
             _ => Disconnect::new(
                 "set-up-failed",
                 format!("cannot watch a region (see the sysctls fs.inotify.*): {e}"),
@@ -162,6 +161,16 @@ impl<'a> Handshake<'a> {
         self.region_bytes += size;
         self.regions.push(region);
         Ok(())
+    }
+}
+
+/// Names the client's own setting that avoids a refused region. In zero-copy mode, the regions
+/// after the first are its buffer pools. With the cause, the text must fit a message's 95 bytes.
+fn advice(client: &str, region: u16) -> &'static str {
+    match (client.split(' ').next(), region) {
+        (Some("VPP"), 0) => "; reduce ring-size or the queues",
+        (Some("VPP"), _) => "; set no-zero-copy",
+        _ => "",
     }
 }
 

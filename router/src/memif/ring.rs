@@ -20,6 +20,8 @@ use crate::xsk::{CACHE_LINE, prefetch};
 
 pub(super) const COOKIE: u32 = 0x03e3_1f20;
 pub(super) const MAX_LOG2_SIZE: u8 = 14;
+/// The most rings in each direction.
+pub(super) const MAX_RINGS: u16 = 16;
 /// The most buffers of one packet.
 pub(super) const MAX_CHAIN: usize = 32;
 /// A descriptor's flag: the packet continues in the next buffer.

@@ -1,6 +1,7 @@
 //! Tests of pods that reach the workers through memif.
 
 mod bad_clients;
+mod clients;
 mod commands;
 mod diagnostics;
 mod forwarding;

@@ -30,6 +30,9 @@ const SPARE: u32 = 4096;
 
 /// The parameters of a handshake. The default is valid.
 pub(super) struct Offer {
+    pub(super) name: String,
+    /// A second region, as from a zero-copy client.
+    pub(super) pool: Option<File>,
     pub(super) seals: SealFlags,
     pub(super) file_len: u64,
     pub(super) region_len: u64,
@@ -44,6 +47,9 @@ fn blocking_eventfd() -> OwnedFd {
 impl Default for Offer {
     fn default() -> Self {
         Self {
+            // It fills its field without a terminator.
+            name: "n".repeat(32),
+            pool: None,
             seals: SealFlags::SHRINK,
             file_len: REGION_LEN.into(),
             region_len: REGION_LEN.into(),
@@ -105,10 +111,14 @@ impl RawClient {
         for ring in [TX, RX, SPARE] {
             self.write(ring, &COOKIE.to_le_bytes());
         }
-        // Version 2.0, and a name that fills its field without a terminator.
-        self.request(INIT, &[&[0, 2], &[0; 29], &[b'n'; 32]], &[]);
+        // Version 2.0.
+        self.request(INIT, &[&[0, 2], &[0; 29], offer.name.as_bytes()], &[]);
         let length = offer.region_len.to_le_bytes();
         self.request(ADD_REGION, &[&[0, 0], &length], &[self.memory.as_raw_fd()]);
+        if let Some(pool) = &offer.pool {
+            let length = pool.metadata().unwrap().len().to_le_bytes();
+            self.request(ADD_REGION, &[&[1, 0], &length], &[pool.as_raw_fd()]);
+        }
         for (to_agent, index, offset, interrupt) in [
             (1, 0, TX, &self.tx_interrupt),
             (1, 1, SPARE, &blocking_eventfd()),

@@ -1,0 +1,103 @@
+//! Tests of the defaults and habits of VPP, DPDK and other clients.
+
+use std::fs::File;
+use std::net::UdpSocket;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+
+use super::raw_client::{Offer, RX, RawClient};
+use super::rig::{PORT, Rig, bind};
+use crate::common::{TestAttachMode, wait_for};
+
+const MIB: u32 = 1 << 20;
+/// The length of the headers before an IPv4 datagram's payload.
+const HEADERS: u32 = 42;
+
+/// Starts a node whose pod `app` has no client.
+fn start() -> Rig<1> {
+    let mut rig = Rig::new(TestAttachMode::FastPath, 2);
+    rig.disconnect_app();
+    rig
+}
+
+fn connect<const NODES: usize>(rig: &Rig<NODES>, offer: &Offer) -> RawClient {
+    let app = &rig.cluster.pods[0];
+    wait_for("the socket", || rig.agent().memif(app).listening);
+    let client = RawClient::open(&app.namespace);
+    assert!(client.handshake(offer), "{:?}", rig.agent().memif(app));
+    client
+}
+
+/// Returns a socket of `near`, connected to a memif port of `app`.
+fn peer(rig: &Rig<1>) -> UdpSocket {
+    let [app, _, near, _] = &rig.cluster.pods;
+    let socket = bind(&near.namespace, &near.v4(), 0);
+    socket.connect((app.v4(), PORT)).unwrap();
+    socket
+}
+
+/// Offers a buffer, and waits until a datagram has arrived in it.
+fn receive_into(client: &RawClient, region: u16, offset: u32, peer: &UdpSocket) {
+    let before = client.tail(RX);
+    client.push(RX, &[(0, region, 2048, offset)]);
+    peer.send(b"hello").unwrap();
+    wait_for("a packet in the ring", || client.tail(RX) == before + 1);
+}
+
+fn read<const N: usize>(memory: &File, offset: u32) -> [u8; N] {
+    let mut bytes = [0; N];
+    memory.read_exact_at(&mut bytes, offset.into()).unwrap();
+    bytes
+}
+
+fn zero_copy(name: &str, mib: u32, seals: SealFlags) -> Offer {
+    let pool = memfd_create("pool", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC);
+    let pool = File::from(pool.unwrap());
+    pool.set_len((mib * MIB).into()).unwrap();
+    fcntl_add_seals(&pool, seals).unwrap();
+    Offer {
+        name: name.into(),
+        pool: Some(pool),
+        ..Offer::default()
+    }
+}
+
+/// Returns an offer whose first region exceeds a pod's share.
+fn large_rings(name: &str) -> Offer {
+    Offer {
+        name: name.into(),
+        file_len: (65 * MIB).into(),
+        region_len: (65 * MIB).into(),
+        ..Offer::default()
+    }
+}
+
+#[track_caller]
+fn assert_refused(rig: &Rig<1>, offer: &Offer, setting: &str) {
+    let app = &rig.cluster.pods[0];
+    assert!(!RawClient::open(&app.namespace).handshake(offer));
+    let reason = rig.agent().memif(app).last_disconnect.unwrap();
+    assert!(reason.contains(setting), "{reason}");
+}
+
+#[test]
+fn vpps_pools_connect_or_the_refusal_names_its_setting() {
+    const VPP: &str = "VPP 25.10-release";
+    let rig = start();
+    // Its default numbers of buffers, with a small page for each.
+    for mib in [32, 64] {
+        let (offer, offset) = (zero_copy(VPP, mib, SealFlags::SHRINK), mib * MIB - 2048);
+        let client = connect(&rig, &offer);
+        receive_into(&client, 1, offset, &peer(&rig));
+        assert_eq!(&read(&offer.pool.unwrap(), offset + HEADERS), b"hello");
+    }
+    // It does not seal a pool of huge pages.
+    assert_refused(
+        &rig,
+        &zero_copy(VPP, 40, SealFlags::empty()),
+        "no-zero-copy",
+    );
+    assert_refused(&rig, &zero_copy(VPP, 65, SealFlags::SHRINK), "no-zero-copy");
+    assert_refused(&rig, &large_rings(VPP), "ring-size");
+}
