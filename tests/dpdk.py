@@ -83,7 +83,7 @@ class DpdkCluster(ViaductCluster):
                     fail(f"a datagram of {len(payload)} bytes: {error}: {self.memif()}")
         return True
 
-    def check(self, title):
+    def check(self, title: str, queues: int = testpmd.QUEUES) -> None:
         start = time.monotonic()
         sandbox.wait_for("the first echo", lambda: self.echo([1], timeout=0.5))
         waited, before = time.monotonic() - start, self.memif()
@@ -94,7 +94,7 @@ class DpdkCluster(ViaductCluster):
         ordinary = max(counts["rx_ordinary"], counts["tx_ordinary"] if "af_xdp" in self.settings else 0)
         if min(counts["rx_packets"], counts["tx_packets"]) < total or ordinary > total / 2:
             fail(f"{title}: the counters of {total} round trips are {counts}")
-        if sorted(after["rx_workers"]) != [0, 0, 1, 1]:
+        if sorted(after["rx_workers"]) != sorted([0, 1] * (queues // 2)):
             fail(f"{title}: the queues are not spread over the workers: {after}")
         print(f"ok: {self.name}: {title}: first echo after {waited:.1f} s, {counts}")
 
@@ -129,6 +129,14 @@ def check_in_process(cluster):
         cluster.check("port stop and start after SIGKILL")
 
 
+def check_options(cluster: DpdkCluster) -> None:
+    with cluster.application([*testpmd.command(queues=16), "--stats-period=60"]):
+        cluster.check("16 queues", queues=16)
+    # DPDK does not seal its pool.
+    with cluster.application([*testpmd.command(zero_copy=True), "--stats-period=60"]):
+        sandbox.wait_for("the refusal", lambda: "set zero-copy=no" in (cluster.memif().get("last_disconnect") or ""))
+
+
 def main():
     testpmd.install(ROOT)
     for name in ("dev", "proc", "sys"):
@@ -138,6 +146,7 @@ def main():
         with cluster.resumed():
             check_supervised(cluster)
             check_in_process(cluster)
+            check_options(cluster)
 
 
 if __name__ == "__main__":

@@ -9,12 +9,13 @@ PORT, USER, QUEUES = 2152, 65534, 4
 RESTART = Path(__file__).resolve().parents[2] / "examples/memif-restart.sh"
 
 
-def command(buffer_size=2048):
+def command(buffer_size: int = 2048, queues: int = QUEUES, zero_copy: bool = False) -> list[str]:
     """Returns the command of docs/memif.md, without the option that selects the user interface."""
     return (
         "dpdk-testpmd --no-huge -m 256 --no-pci --no-shconf --no-telemetry"
-        f" --vdev net_memif,socket=viaduct/memif,bsize={buffer_size}"
-        f" -- --no-mlockall --total-num-mbufs=8192 --rxq={QUEUES} --txq={QUEUES} --forward-mode=5tswap"
+        f"{' --single-file-segments' * zero_copy}"
+        f" --vdev net_memif,socket=viaduct/memif,bsize={buffer_size}{',zero-copy=yes' * zero_copy}"
+        f" -- --no-mlockall --total-num-mbufs=8192 --rxq={queues} --txq={queues} --forward-mode=5tswap"
     ).split()
 
 

@@ -170,6 +170,8 @@ fn advice(client: &str, region: u16) -> &'static str {
     match (client.split(' ').next(), region) {
         (Some("VPP"), 0) => "; reduce ring-size or the queues",
         (Some("VPP"), _) => "; set no-zero-copy",
+        (Some("DPDK"), 0) => "; reduce rsize or the queues",
+        (Some("DPDK"), _) => "; set zero-copy=no",
         _ => "",
     }
 }

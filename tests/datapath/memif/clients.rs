@@ -5,10 +5,11 @@ use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use viaduct_router::memif::ClientOptions;
 
 use super::raw_client::{Offer, RX, RawClient};
-use super::rig::{PORT, Rig, bind};
-use crate::common::{TestAttachMode, wait_for};
+use super::rig::{PORT, Rig, bind, exchange, open};
+use crate::common::{SMALL, TestAttachMode, Transport, wait_for};
 
 const MIB: u32 = 1 << 20;
 /// The length of the headers before an IPv4 datagram's payload.
@@ -100,4 +101,26 @@ fn vpps_pools_connect_or_the_refusal_names_its_setting() {
     );
     assert_refused(&rig, &zero_copy(VPP, 65, SealFlags::SHRINK), "no-zero-copy");
     assert_refused(&rig, &large_rings(VPP), "ring-size");
+}
+
+#[test]
+fn dpdks_sixteen_queues_connect_or_the_refusal_names_its_setting() {
+    const DPDK: &str = "DPDK 22.11.11";
+    let mut rig = start();
+    assert_refused(&rig, &large_rings(DPDK), "rsize");
+    assert_refused(
+        &rig,
+        &zero_copy(DPDK, 8, SealFlags::empty()),
+        "zero-copy=no",
+    );
+    rig.apps[0].connect(&ClientOptions {
+        queues: 16,
+        ..ClientOptions::default()
+    });
+    let [app, _, near, _] = &rig.cluster.pods;
+    assert_eq!(rig.agent().memif(app).tx_workers.len(), 16);
+    for _ in 0..32 {
+        let mut flow = open(&near.namespace, Transport::Udp, &app.v4(), PORT);
+        assert_eq!(exchange(&mut flow, SMALL).server, "app");
+    }
 }
