@@ -5,6 +5,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use crate::Mac;
+
 /// The settings of memif, the shared-memory interface between pods and the workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemifConfig {
@@ -43,6 +45,8 @@ pub struct MemifPorts {
     pub protocols: BTreeSet<u8>,
     /// Whether all traffic to the prefixes of the pod's source grants is included.
     pub granted: bool,
+    /// The client's MAC, if it is not that of the pod's interface.
+    pub mac: Option<Mac>,
 }
 
 const MAX_ITEMS: usize = 32;
@@ -60,7 +64,7 @@ pub enum MemifPortsError {
     /// An item is malformed. Holds its first characters.
     #[error(
         "{0:?} is not tcp:, udp: or sctp: with a port or an ascending range in 1-65535, icmp, gre, \
-         esp, proto: with another protocol's number, or granted"
+         esp, proto: with another protocol's number, granted, or the only mac: with a unicast MAC"
     )]
     Item(String),
 }
@@ -80,6 +84,9 @@ impl MemifPorts {
             Some(("tcp", range)) => self.tcp.push(parse_range(range)?),
             Some(("udp", range)) => self.udp.push(parse_range(range)?),
             Some(("sctp", range)) => self.sctp.push(parse_range(range)?),
+            Some(("mac", mac)) if self.mac.is_none() => {
+                self.mac = Some(mac.parse::<Mac>().ok().filter(|it| it.is_unicast())?);
+            }
             None if item == "granted" => self.granted = true,
             _ => self.protocols.extend([parse_protocol(item)?]),
         }
@@ -145,6 +152,7 @@ impl fmt::Display for MemifPorts {
             named.map_or_else(|| format!("proto:{number}"), |it| it.0.to_owned())
         }));
         items.extend(self.granted.then(|| "granted".to_owned()));
+        items.extend(self.mac.map(|it| format!("mac:{it}")));
         f.write_str(&items.join(","))
     }
 }
@@ -160,6 +168,7 @@ mod tests {
             (" UDP:7 , tcp:9,tcp:7-7\n", "tcp:7,tcp:9,udp:7"),
             ("udp:21,udp:10-20,udp:12-13", "udp:10-21"),
             ("tcp:65535,tcp:1-65535", "tcp:1-65535"),
+            ("mac:02:FE:00:00:00:01,udp:7", "udp:7,mac:02:fe:00:00:00:01"),
             (
                 "granted,proto:115,ESP,proto:47,sctp:8,sctp:7,icmp,esp",
                 "sctp:7-8,icmp,gre,esp,proto:115,granted",
@@ -181,6 +190,7 @@ mod tests {
             "esp:80",
             "proto:17",
             "proto:256",
+            "mac:01:00:5e:00:00:01",
             "udp:0",
             "udp:65536",
             "udp:9-8",

@@ -28,6 +28,12 @@ struct Request {
     eventfd: i32,
 }
 
+/// Returns whether a file is an eventfd, without signalling it or calling its file system.
+pub(super) fn is_eventfd(file: &OwnedFd) -> bool {
+    let name = std::fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd()));
+    name.is_ok_and(|it| it.as_os_str() == "anon_inode:[eventfd]")
+}
+
 #[derive(Debug)]
 pub(super) struct Interrupter {
     context: libc::c_ulong,

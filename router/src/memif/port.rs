@@ -28,6 +28,8 @@ pub struct MemifEndpoint {
     pub mac: MacAddr,
     /// The MAC of the host end.
     pub gateway_mac: MacAddr,
+    /// The MAC to which frames are addressed until the client has sent one.
+    pub client_mac: MacAddr,
     /// The pod's IPs.
     pub addresses: Vec<IpAddr>,
     /// The TCP ports whose packets the client receives.

@@ -21,7 +21,7 @@ use viaduct_fib::InterfaceId;
 
 use super::budget::Budget;
 use super::handshake::{Disconnect, HELLO, Handshake};
-use super::interrupt::Interrupter;
+use super::interrupt::{Interrupter, is_eventfd};
 use super::leases::Leases;
 use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 use super::message::Message;
@@ -306,7 +306,7 @@ impl InterfaceThread {
         handshake: &mut Handshake<'_>,
     ) -> Disconnect {
         let mut rings = handshake.from_client.iter().chain(&handshake.to_client);
-        if !rings.all(|it| listener.interrupter.signal(&it.1)) {
+        if !rings.all(|it| is_eventfd(&it.1)) {
             return Disconnect::new("bad-ring", "an interrupt must be an eventfd");
         }
         let connection = Arc::new(Connection {
@@ -314,7 +314,7 @@ impl InterfaceThread {
             client_mac: 0.into(),
             interrupter: Arc::clone(&listener.interrupter),
         });
-        connection.set_client_mac(self.interface.config.mac.0);
+        connection.set_client_mac(self.interface.config.client_mac.0);
         let (owner, returned) = bounded(self.node.inboxes.len());
         let ended = match self.start_links(listener, handshake, &connection, &owner) {
             Ok(_steering) => self.supervise(listener, client, &connection),

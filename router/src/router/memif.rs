@@ -41,6 +41,7 @@ impl Router {
             namespace: "/proc/self/ns/net".into(),
             mac: underlay.own_mac?,
             gateway_mac: underlay.own_mac?,
+            client_mac: underlay.own_mac?,
             addresses: Vec::new(),
             tcp: Vec::new(),
             udp: Vec::new(),

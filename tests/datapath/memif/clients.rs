@@ -4,10 +4,11 @@ use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use viaduct_router::memif::ClientOptions;
 
-use super::raw_client::{Offer, RX, RawClient};
+use super::raw_client::{BUFFER, Offer, RX, RawClient};
 use super::rig::{PORT, Rig, bind, exchange, open};
 use crate::common::{SMALL, TestAttachMode, Transport, wait_for};
 
@@ -24,7 +25,6 @@ fn start() -> Rig<1> {
 
 fn connect<const NODES: usize>(rig: &Rig<NODES>, offer: &Offer) -> RawClient {
     let app = &rig.cluster.pods[0];
-    wait_for("the socket", || rig.agent().memif(app).listening);
     let client = RawClient::open(&app.namespace);
     assert!(client.handshake(offer), "{:?}", rig.agent().memif(app));
     client
@@ -123,4 +123,39 @@ fn dpdks_sixteen_queues_connect_or_the_refusal_names_its_setting() {
         let mut flow = open(&near.namespace, Transport::Udp, &app.v4(), PORT);
         assert_eq!(exchange(&mut flow, SMALL).server, "app");
     }
+}
+
+#[test]
+fn a_masked_ring_is_not_signalled() {
+    let rig = start();
+    let (client, offer) = (
+        RawClient::open(&rig.cluster.pods[0].namespace),
+        Offer::default(),
+    );
+    let is_signalled = || {
+        let mut files = [PollFd::new(&offer.rx_interrupt, PollFlags::IN)];
+        poll(&mut files, Some(&Timespec::default())) == Ok(1)
+    };
+    let set_mask = |mask: u8| client.write(RX + 4, &[mask]);
+    set_mask(1);
+    assert!(client.handshake(&offer));
+    for _ in 0..2 {
+        receive_into(&client, 0, BUFFER, &peer(&rig));
+    }
+    assert!(!is_signalled());
+    set_mask(0);
+    receive_into(&client, 0, BUFFER, &peer(&rig));
+    wait_for("the interrupt", is_signalled);
+}
+
+#[test]
+fn a_silent_server_gets_the_mac_of_its_annotation() {
+    let mut rig = start();
+    rig.annotate_app(&format!("udp:{PORT},mac:02:fe:00:00:00:01"));
+    // This waits for the new socket.
+    let pod = &rig.cluster.pods[0].namespace;
+    drop(pod.memif_client(&ClientOptions::default()));
+    let client = connect(&rig, &Offer::default());
+    receive_into(&client, 0, BUFFER, &peer(&rig));
+    assert_eq!(read(&client.memory, BUFFER), [2, 0xfe, 0, 0, 0, 1]);
 }

@@ -219,6 +219,7 @@ impl DataPlane for RouterDataPlane {
                 namespace: pod.endpoint.netns.clone()?,
                 mac: pod.veth.mac,
                 gateway_mac: pod.veth.gateway_mac,
+                client_mac: ports.mac.map_or(pod.veth.mac, |it| MacAddr(it.0)),
                 addresses: pod.endpoint.addresses.clone(),
                 tcp: ports.tcp,
                 udp: ports.udp,
