@@ -38,6 +38,7 @@ pub(super) struct Handshake<'a> {
     pub(super) region_bytes: u64,
     lease_bytes: u64,
     pub(super) client: Option<String>,
+    pub(super) is_ip_mode: bool,
     /// The regions' files, each with its key in the budget.
     files: Vec<(i32, OwnedFd)>,
     regions: Vec<Region>,
@@ -55,6 +56,7 @@ impl<'a> Handshake<'a> {
             region_bytes: 0,
             lease_bytes: 0,
             client: None,
+            is_ip_mode: false,
             files: Vec::new(),
             regions: Vec::new(),
             shared: None,
@@ -75,16 +77,16 @@ impl<'a> Handshake<'a> {
             (
                 Message::Init {
                     version: Message::VERSION,
-                    mode: 0,
+                    mode: mode @ (0 | 1),
                     name,
                 },
                 _,
                 false,
-            ) => self.client = Some(name),
+            ) => (self.client, self.is_ip_mode) = (Some(name), mode == 1),
             (Message::Init { .. }, _, false) => {
                 return Err(Disconnect::new(
                     "bad-message",
-                    "only version 2.0 in Ethernet mode is supported",
+                    "only version 2.0 in Ethernet or IP mode is supported",
                 ));
             }
             (Message::AddRegion { index, size }, Some(file), true) if self.shared.is_none() => {

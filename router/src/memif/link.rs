@@ -30,6 +30,8 @@ use crate::sys::Sleeper;
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) is_closed: AtomicBool,
+    /// Whether the packets in the rings have no Ethernet header.
+    pub(super) is_ip_mode: bool,
     /// The client's last source MAC, in the first bytes.
     pub(super) client_mac: AtomicU64,
     pub(super) interrupter: Arc<Interrupter>,
@@ -104,6 +106,11 @@ pub(crate) struct MemifReceiver {
 impl MemifReceiver {
     pub(crate) fn is_closed(&self) -> bool {
         self.connection.is_closed.load(Relaxed) || self.interface.is_removed.load(Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn is_ip_mode(&self) -> bool {
+        self.connection.is_ip_mode
     }
 
     /// Looks for new packets, and returns whether any wait.
@@ -231,10 +238,23 @@ impl MemifSender {
 
     /// Addresses a frame to the client, and copies it to a ring.
     pub(crate) fn send(&mut self, ring: u8, frame: &mut [u8]) -> Result<(), DropReason> {
+        if self.is_ip_mode() {
+            return self.send_ip(ring, frame);
+        }
         if let Some((mac, destination)) = self.client_mac().zip(frame.first_chunk_mut()) {
             *destination = mac;
         }
         self.write(ring, frame)
+    }
+
+    #[inline(never)]
+    fn send_ip(&mut self, ring: u8, frame: &[u8]) -> Result<(), DropReason> {
+        self.write(ring, frame.get(ethernet::HEADER_LEN..).unwrap_or_default())
+    }
+
+    #[inline]
+    pub(crate) fn is_ip_mode(&self) -> bool {
+        self.connection.is_ip_mode
     }
 
     /// Returns the destination MAC that frames get, unless they keep theirs.

@@ -25,7 +25,7 @@ pub enum Message {
         max_ring: u16,
         max_log2_size: u8,
     },
-    /// Selects the interface. Mode 0 is Ethernet.
+    /// Selects the interface. Mode 0 is Ethernet, and 1 is IP.
     Init {
         version: u16,
         mode: u8,

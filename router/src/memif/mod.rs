@@ -1,7 +1,7 @@
 //! memif: a pod exchanges packets with the workers through shared memory.
 //!
-//! This is version 2.0 of the protocol of VPP and DPDK, in Ethernet mode. The agent is the server,
-//! and trusts nothing that the client sends or shares.
+//! This is version 2.0 of the protocol of VPP and DPDK, in Ethernet or IP mode. The agent is the
+//! server, and trusts nothing that the client sends or shares.
 //!
 //! - `server` runs one thread per port, which accepts a client and checks its `handshake`
 //!   against the node's `budget`.

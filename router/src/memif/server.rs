@@ -311,6 +311,7 @@ impl InterfaceThread {
         }
         let connection = Arc::new(Connection {
             is_closed: false.into(),
+            is_ip_mode: handshake.is_ip_mode,
             client_mac: 0.into(),
             interrupter: Arc::clone(&listener.interrupter),
         });

@@ -183,6 +183,9 @@ impl MemifLinks {
             link.leases.requests,
             0usize,
         );
+        if link.is_ip_mode() {
+            self.staging.push_ethernet_headers();
+        }
         self.staging.look_up::<S>(&link.leases);
         while let Some(missed) =
             self.staging

@@ -9,6 +9,8 @@
 
 use std::ops::Range;
 
+use viaduct_encap::ethernet;
+use viaduct_encap::layout::over_v4;
 use viaduct_fib::InterfaceId;
 
 use super::PREFETCH_BATCH;
@@ -21,9 +23,10 @@ use crate::xsk::CACHE_LINE;
 
 /// No packet starts beyond this offset.
 const BATCH_BYTES: usize = 8192;
-const MAX_FRAME_LEN: usize = MULTI_BUFFER_MTU as usize + viaduct_encap::ethernet::HEADER_LEN;
-/// Room for the outer headers of a shortcut.
+const MAX_FRAME_LEN: usize = MULTI_BUFFER_MTU as usize + ethernet::HEADER_LEN;
+/// Room for all headers that a shortcut writes in front of an IP packet.
 const HEADROOM: usize = CACHE_LINE;
+const _: () = assert!(HEADROOM >= over_v4::INNER + ethernet::HEADER_LEN);
 
 #[repr(align(64))]
 struct Bytes([u8; BATCH_BYTES + MAX_FRAME_LEN]);
@@ -75,6 +78,23 @@ impl Staging {
             }
         }
         count
+    }
+
+    /// Turns the packets of a client in IP mode into frames. The worker sets the MACs later.
+    #[inline(never)]
+    pub(super) fn push_ethernet_headers(&mut self) {
+        for packet in &mut self.packets {
+            packet.range.start -= ethernet::HEADER_LEN;
+            if let Some(frame) = self.bytes.0.get_mut(packet.range.clone())
+                && let Some((header, ip)) = frame.split_first_chunk_mut()
+            {
+                let [high, low] = match ip.first().map(|it| it >> 4) {
+                    Some(6) => ethernet::IPV6.to_be_bytes(),
+                    _ => ethernet::IPV4.to_be_bytes(),
+                };
+                *header = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, high, low];
+            }
+        }
     }
 
     #[inline(never)]

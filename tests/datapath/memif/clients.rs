@@ -8,8 +8,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use viaduct_router::memif::ClientOptions;
 
-use super::raw_client::{BUFFER, Offer, RX, RawClient};
-use super::rig::{PORT, Rig, bind, exchange, open};
+use super::raw_client::{BUFFER, Offer, RX, RawClient, TX};
+use super::rig::Path::Leased;
+use super::rig::{PORT, Rig, addresses, bind, exchange, open, receive};
 use crate::common::{SMALL, TestAttachMode, Transport, wait_for};
 
 const MIB: u32 = 1 << 20;
@@ -158,4 +159,46 @@ fn a_silent_server_gets_the_mac_of_its_annotation() {
     let client = connect(&rig, &Offer::default());
     receive_into(&client, 0, BUFFER, &peer(&rig));
     assert_eq!(read(&client.memory, BUFFER), [2, 0xfe, 0, 0, 0, 1]);
+}
+
+#[test]
+fn a_client_in_ip_mode_exchanges_bare_packets() {
+    const BURST: u32 = 8;
+    let mut rig: Rig = Rig::new(TestAttachMode::AfXdp, 1);
+    rig.disconnect_app();
+    let offer = Offer {
+        mode: 1,
+        ..Offer::default()
+    };
+    let client = connect(&rig, &offer);
+    let [app, twin, _, far] = &rig.cluster.pods;
+    for (stack, pod) in [(&far.namespace, far), (&rig.apps[1].namespace, twin)] {
+        for (family, header_len) in [(0, 20), (1, 40)] {
+            let peer = bind(stack, &addresses(pod)[family], PORT + 1);
+            peer.connect((&*addresses(app)[family], PORT)).unwrap();
+            // Whole cache lines leave the least room between the packets of a burst.
+            let payload = vec![7; 64 - header_len - 8];
+            let echo_burst = || {
+                let before = client.tail(RX);
+                client.push(RX, &[(0, 0, 2048, BUFFER)]);
+                peer.send(&payload).unwrap();
+                wait_for("a packet in the ring", || client.tail(RX) == before + 1);
+                // Swapping the addresses and the ports changes no checksum.
+                let mut packet: [u8; 64] = read(&client.memory, BUFFER);
+                let address_len = [4, 16][family];
+                packet[header_len - 2 * address_len..header_len].rotate_left(address_len);
+                packet[header_len..header_len + 4].rotate_left(2);
+                client.write(BUFFER, &packet);
+                client.push(TX, &[(0, 0, 64, BUFFER); BURST as usize]);
+                (0..BURST).for_each(|_| assert_eq!(receive(&peer), payload));
+            };
+            wait_for("leases in both directions", || {
+                let counts = rig
+                    .agent()
+                    .count_memif(app, || (0..3).for_each(|_| echo_burst()));
+                let [sent, received] = counts[Leased as usize];
+                sent >= u64::from(2 * BURST) && received >= 2
+            });
+        }
+    }
 }

@@ -31,6 +31,7 @@ const SPARE: u32 = 4096;
 /// The parameters of a handshake. The default is valid.
 pub(super) struct Offer {
     pub(super) name: String,
+    pub(super) mode: u8,
     /// A second region, as from a zero-copy client.
     pub(super) pool: Option<File>,
     pub(super) seals: SealFlags,
@@ -49,6 +50,7 @@ impl Default for Offer {
         Self {
             // It fills its field without a terminator.
             name: "n".repeat(32),
+            mode: 0,
             pool: None,
             seals: SealFlags::SHRINK,
             file_len: REGION_LEN.into(),
@@ -111,8 +113,9 @@ impl RawClient {
         for ring in [TX, RX, SPARE] {
             self.write(ring, &COOKIE.to_le_bytes());
         }
-        // Version 2.0.
-        self.request(INIT, &[&[0, 2], &[0; 29], offer.name.as_bytes()], &[]);
+        // Version 2.0, the ID 0, and no secret.
+        let fields = [0, 2, 0, 0, 0, 0, offer.mode];
+        self.request(INIT, &[&fields, &[0; 24], offer.name.as_bytes()], &[]);
         let length = offer.region_len.to_le_bytes();
         self.request(ADD_REGION, &[&[0, 0], &length], &[self.memory.as_raw_fd()]);
         if let Some(pool) = &offer.pool {

@@ -34,12 +34,14 @@ impl WorkerIo {
         self.memif.get_mut(usize::from(interface.0))?.as_deref_mut()
     }
 
-    /// Returns this worker's ring for a frame, if the frame goes straight to a client.
+    /// Returns this worker's ring for a frame, if the whole frame goes straight to a client.
     pub(in crate::worker) fn memif_ring(&self, to: InterfaceId, frame: &[u8]) -> Option<u8> {
         let sender = self.memif.get(usize::from(to.0))?.as_ref()?;
         let is_limited = *self.ingress_limits.get(usize::from(to.0))?;
         match sender.select_queue(frame) {
-            Queue::Own(ring) if sender.accepts(frame, is_limited) => Some(ring),
+            Queue::Own(ring) if !sender.is_ip_mode() && sender.accepts(frame, is_limited) => {
+                Some(ring)
+            }
             _ => None,
         }
     }
