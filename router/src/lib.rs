@@ -75,7 +75,7 @@ pub use forward::{
 };
 pub use frame::Frame;
 pub use observer::{Observer, ObserverWaker, WallClock};
-pub use pins::{attached_program_ids, remove_attachments};
+pub use pins::{attached_program_ids, own_program_ids, remove_attachments};
 pub use router::{
     AttachHook, AttachedInterface, Attachment, DatapathChoice, FallbackReason, PodAttachment,
     RetiredCounters, Router, RouterOptions, UpcallVeths, WorkerHealth, WorkerLiveness, WorkerPool,

@@ -98,6 +98,20 @@ pub fn attached_program_ids(dir: &Path) -> Vec<u32> {
     programs
 }
 
+/// Like [`attached_program_ids`], but with every program that shares their maps. That includes
+/// the generic XDP programs, whose links are not pinned.
+pub fn own_program_ids(dir: &Path) -> Vec<u32> {
+    let mut programs = attached_program_ids(dir);
+    let maps = map_ids(&programs);
+    for program in aya::programs::loaded_programs().filter_map(Result::ok) {
+        let used = program.map_ids().ok().flatten().unwrap_or_default();
+        if used.iter().any(|it| maps.contains(it)) {
+            programs.push(program.id());
+        }
+    }
+    programs
+}
+
 /// Returns the IDs of the maps that these programs use.
 pub(crate) fn map_ids(programs: &[u32]) -> BTreeSet<u32> {
     let loaded = aya::programs::loaded_programs().filter_map(Result::ok);

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use viaduct_api::doctor::{Diagnosis, LostPackets, PathState, TunnelProbe};
 
 use crate::common::{
-    AgentSetup, NodePair, TestAgent, TestAttachMode, clsact, decode, run_ok, wait_for,
+    AgentSetup, LONG_HEARTBEAT, NodePair, TestAgent, TestAttachMode, clsact, decode, run_ok,
+    wait_for,
 };
 
 fn doctor(agent: &TestAgent) -> (bool, Diagnosis) {
@@ -64,12 +65,11 @@ fn path_faults_are_distinguished() {
         "its eBPF program runs at tc"
     };
     assert!(notes.contains(copies), "{notes}");
-    let by_fast_path = mode == TestAttachMode::FastPath;
-    let by_workers = by_fast_path || mode == TestAttachMode::Tc;
+    let by_fast_path = mode.has_fast_path();
     for path in &report.paths {
         let probe = path.tunnel.expect("a tunnel probe");
         assert_eq!(probe.fast_path == Some(true), by_fast_path, "{report:?}");
-        assert_eq!(probe.workers == Some(true), by_workers, "{report:?}");
+        assert_eq!(probe.workers, Some(true), "{report:?}");
     }
     if mode == TestAttachMode::FastPath && !clsact() {
         let host = &pair.nodes[0].namespace;
@@ -142,6 +142,44 @@ fn path_faults_are_distinguished() {
     breaks("drop", [PathState::Unreachable; 2]);
     other.run("nft delete table inet broken");
     wait_for("both paths to be healthy again", || doctor(a).0);
+}
+
+#[test]
+fn af_xdp_mode_is_probed_and_its_programs_are_not_foreign() {
+    let pair = NodePair::new(&AgentSetup {
+        workers: LONG_HEARTBEAT,
+        attach_mode: Some(TestAttachMode::AfXdp),
+        ..AgentSetup::default()
+    });
+    let [agent, _] = &pair.agents;
+    let sent = || agent.interface("underlay").workers.tx_packets;
+    // In the second run, XDP knows the probes' flows.
+    for _ in 0..2 {
+        let before = sent();
+        let report = await_report(agent, "healthy", |it| it.healthy);
+        assert_eq!(report.paths.len(), 2, "{report:?}");
+        for path in &report.paths {
+            let probe = path.tunnel.expect("a tunnel probe");
+            assert_eq!([probe.fast_path, probe.workers], [Some(true); 2]);
+        }
+        assert!(sent() >= before + 2);
+        let notes = report.notes.join("\n");
+        assert!(!notes.contains("other programs"), "{notes}");
+    }
+    let mut check = agent.namespace.command(env!("CARGO_BIN_EXE_viaduct"));
+    let output = check.args(["check", "--config"]).arg(agent.file()).output();
+    let output = output.expect("viaduct runs");
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+    assert!(!text.contains("another XDP program"), "{text}");
+
+    let other = &pair.nodes[1].namespace;
+    other.run("nft add table inet broken");
+    other.run("nft add chain inet broken in { type filter hook prerouting priority -500 ; }");
+    // Match the pod's address as the inner source.
+    other.run("nft add rule inet broken in udp dport 8472 @th,336,32 0x0af40102 drop");
+    await_report(agent, "a failed datapath", |it| {
+        states(it) == [PathState::DatapathFailed, PathState::Ok]
+    });
 }
 
 /// If no agent is running, `doctor` uses the configuration file to find the peers to probe and the

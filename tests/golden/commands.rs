@@ -106,7 +106,7 @@ pub(super) const CASES: &[Case] = &[
             ".underlay.problem",
             ".workers[].panic",
         ]),
-    case("doctor", &["{1}", "{2}"]).untyped(&[".paths[].lost", ".notes[]"]),
+    case("doctor", &["{1}", "{2}", "{3}"]).untyped(&[".paths[].lost", ".notes[]"]),
     case("doctor --config", &["{config-1}"]).untyped(&[
         ".paths[].fix",
         ".paths[].round_trip_us",

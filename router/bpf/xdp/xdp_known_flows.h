@@ -10,6 +10,10 @@
 #include "../forward/redirect.h"
 #include "xdp_buff.h"
 
+// The IP length of the pings of `viaduct doctor` (control/daemon/src/doctor/datapaths.rs). It
+// captures the replies with a packet socket, which does not see the packets that XDP redirects.
+#define DOCTOR_PROBE_LEN 93
+
 // Parses the frame at `offset` into `scratch->pkt`. Returns whether it is a first UDP fragment.
 __noinline int parse_first_fragment(struct xdp_md *ctx, __u32 offset)
 {
@@ -78,7 +82,8 @@ __noinline int load_from_underlay(struct xdp_md *ctx)
 	outer.dst.port = udp->dest;
 	outer.vni = vxlan_vni(vxlan);
 	network = lookup_network(scratch, &outer);
-	if (!network || !parse_for_worker(ctx, (void *)(vxlan + 1), end, &scratch->pkt))
+	if (!network || !parse_for_worker(ctx, (void *)(vxlan + 1), end, &scratch->pkt) ||
+	    (scratch->pkt.length == DOCTOR_PROBE_LEN && !protocol_has_ports(&scratch->pkt)))
 		return false;
 	set_flow_origin(scratch, network->id, node_number(&outer.saddr), outer.vni, HANDLER_NONE);
 	scratch->flow.flags = 0;

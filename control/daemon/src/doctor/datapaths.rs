@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use socket2::Socket;
-use viaduct_api::interfaces::{Hook, Interface, InterfaceState};
+use viaduct_api::interfaces::{Interface, InterfaceState};
 use viaduct_encap::{IpPacket, OuterHeaders, ethernet};
 use viaduct_fib::{FibReaderFactory, InterfaceId};
 
@@ -20,7 +20,7 @@ use crate::explain::{ProbeProtocol, SyntheticPacket, frame};
 use crate::util::icmp_echo::{REPLY_TIMEOUT, TRIES, is_timeout, next_identifier};
 
 /// The size of each echo request, in bytes. An unusual size is used, so that the capture filter
-/// matches few other packets.
+/// matches few other packets. Must match `router/bpf/xdp/xdp_known_flows.h`.
 const PROBE_LEN: u16 = 93;
 /// The total length, in bytes, of the headers in front of the inner IP packet of a tunnelled frame.
 /// The first value is for a tunnel over IPv4, and the second for a tunnel over IPv6.
@@ -68,13 +68,12 @@ pub(super) fn probe_all(
     paths: &[OverlayPath],
 ) -> Result<DatapathProbeResults, String> {
     let underlay = reports.status.underlay.device.as_ref();
-    let underlay = underlay.filter(|it| it.hook == Hook::Tc);
-    let underlay = underlay.ok_or("the underlay has no eBPF program at tc")?;
+    let underlay = underlay.ok_or("the underlay has no eBPF program")?;
     let default_network = reports.status.networks.first().map(|it| &it.name);
     let pod = (reports.interfaces.interfaces.iter())
         .filter(|it| it.state == InterfaceState::Up && it.network.as_ref() == default_network)
-        .find(|it| it.device.as_ref().is_some_and(|it| it.hook == Hook::Tc));
-    let pod = pod.ok_or("no pod interface is up with an eBPF program at tc")?;
+        .find(|it| it.device.is_some());
+    let pod = pod.ok_or("no pod interface is up with an eBPF program")?;
     let identifier = next_identifier();
     let mut requests = build_probes(pod, tables, paths, identifier);
     exchange(

@@ -4,7 +4,7 @@ use viaduct_api::finding::Finding;
 use viaduct_config::Config;
 use viaduct_netlink::{Kernel, LinkInfo};
 use viaduct_reconciler::{StartupPreview, preview};
-use viaduct_router::attached_program_ids;
+use viaduct_router::own_program_ids;
 
 use super::udp_ports::is_udp_port_taken;
 use crate::datapath::options::agent_options;
@@ -52,7 +52,7 @@ pub(crate) async fn check_interfaces(
     findings.extend(seen.device_conflict.as_ref().map(Finding::error));
     findings.extend(check_vxlan_port(kernel, config).await?);
     // Programs of this node's running or previous agent are not a conflict.
-    let own = attached_program_ids(&config.runtime.pin_directory(&config.node.name));
+    let own = own_program_ids(&config.runtime.pin_directory(&config.node.name));
     for link in seen.interfaces.iter().chain([&seen.underlay]).flatten() {
         if let Some(text) = foreign_xdp(link, &own) {
             findings.push(Finding::warning(text));

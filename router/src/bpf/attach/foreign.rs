@@ -8,7 +8,7 @@ use netlink_packet_route::link::LinkXdp;
 use crate::bpf::BpfDatapath;
 use crate::clsact::{self, TcDirection};
 use crate::netlink::{attribute, link, parse_each};
-use crate::pins::attached_program_ids;
+use crate::pins::own_program_ids;
 
 impl BpfDatapath {
     /// Returns a short description of each ingress program and filter that other software has
@@ -16,7 +16,7 @@ impl BpfDatapath {
     pub fn foreign_programs(&self, name: &str, ifindex: u32) -> Vec<String> {
         let mut found = BTreeSet::new();
         if let Some(id) =
-            xdp_program_id(ifindex).filter(|id| !attached_program_ids(&self.pins).contains(id))
+            xdp_program_id(ifindex).filter(|id| !own_program_ids(&self.pins).contains(id))
         {
             found.insert(format!("XDP program {id}"));
         }
