@@ -8,11 +8,11 @@ use viaduct_api::interfaces::{Hook, XdpMode};
 
 use super::rig::{
     PORT, await_workers, bind, by_workers, connect_tcp, connect_udp, setup, tcp_round_trip,
-    udp_round_trip,
+    udp_round_trip, worker_thread,
 };
 use crate::common::nat_cluster::{SERVICE, SERVICES};
 use crate::common::{
-    AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Testbed, Topology, wait_for,
+    AgentSetup, Node, NodePair, TestAgent, TestAttachMode, Testbed, Topology, needs, wait_for,
 };
 
 pub(super) fn cluster(attach: TestAttachMode) -> Topology<3> {
@@ -154,6 +154,29 @@ fn status_shows_the_attachment_and_a_cpu_of_the_agents_cpuset() {
         words.contains("AF_XDP for 1 of 1 pods (a veth keeps GSO only with generic XDP)")
     });
     assert_eq!(agent.status().af_xdp.unwrap().cpus, [first]);
+}
+
+/// A cpuset that loses the worker's CPU changes the thread's affinity, as `taskset` does here.
+#[test]
+fn status_follows_a_worker_that_loses_its_cpu() {
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let allowed = (0..CpuSet::count()).filter(|it| allowed.is_set(*it) == Ok(true));
+    let allowed: Vec<_> = allowed.collect();
+    needs::that(allowed.len() > 1, "two CPUs");
+    let pair = NodePair::new(&setup());
+    let ([web, far], agent) = (&pair.pods, &pair.agents[0]);
+    let (client, server) = (connect_udp(web, (&far.v4(), PORT)), bind(far, PORT));
+    let pinned = agent.status().af_xdp.unwrap().cpus[0];
+    let other = *allowed.iter().find(|it| **it != pinned).unwrap();
+    for (list, expected) in [
+        (other.to_string(), vec![other]),
+        (format!("{other},{pinned}"), vec![]),
+    ] {
+        let command = format!("taskset -cp {list} {}", worker_thread(agent));
+        agent.namespace.run(&command);
+        await_workers("UDP", &pair.agents, || udp_round_trip(&client, &server));
+        assert_eq!(agent.status().af_xdp.unwrap().cpus, expected);
+    }
 }
 
 /// Makes the underlay a device of this kind, and checks that it is attached at tc for `reason`.

@@ -71,6 +71,15 @@ pub(super) fn by_workers(agent: &TestAgent) -> u64 {
     by_worker(agent).iter().sum()
 }
 
+/// Returns the thread ID of an agent's first worker.
+pub(super) fn worker_thread(agent: &TestAgent) -> String {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", agent.pid())).unwrap();
+    let worker = threads.flatten().find(|it| {
+        std::fs::read_to_string(it.path().join("comm")).is_ok_and(|name| name == "worker-0\n")
+    });
+    worker.unwrap().file_name().into_string().unwrap()
+}
+
 /// Waits until each agent's workers forward both directions of a series of round trips.
 pub(super) fn await_workers(what: &str, agents: &[TestAgent], round_trip: impl Fn()) {
     wait_for(&format!("the workers to forward {what}"), || {

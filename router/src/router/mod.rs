@@ -194,11 +194,6 @@ impl Router {
         self.programs.fast_path.apply(update).and(native)
     }
 
-    /// Returns the CPU to which each worker is pinned, or none.
-    pub fn worker_cpus(&self) -> &[usize] {
-        self.options.cpus.as_deref().unwrap_or_default()
-    }
-
     /// Returns the state of the interface `port`, or `None` if that interface is not attached to
     /// the datapath.
     pub fn attached(&self, interface: InterfaceId) -> Option<&AttachedInterface> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
@@ -16,7 +17,28 @@ pub(crate) struct ProcessUsage {
     pub(crate) open_files: Option<u64>,
     pub(crate) max_files: Option<u64>,
     /// The statistics of each worker thread, by worker index.
-    pub(crate) workers: BTreeMap<usize, ProcStat>,
+    pub(crate) workers: BTreeMap<usize, ThreadUsage>,
+}
+
+/// A thread's CPU usage and affinity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ThreadUsage {
+    pub(crate) stat: ProcStat,
+    /// The only CPU on which the thread may run. A change of the cpuset can override its pinning.
+    pub(crate) pinned_cpu: Option<usize>,
+}
+
+impl ThreadUsage {
+    fn read(directory: &Path, stat: ProcStat) -> Self {
+        let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or_default();
+        let status = read("status");
+        let mut lines = status.lines();
+        let allowed = lines.find_map(|it| it.strip_prefix("Cpus_allowed_list:"));
+        Self {
+            stat,
+            pinned_cpu: allowed.and_then(|it| it.trim().parse().ok()),
+        }
+    }
 }
 
 /// The parsed fields of a process's or thread's `stat` file in procfs.
@@ -85,13 +107,14 @@ fn parse_boot_time(stat: &str) -> Option<Duration> {
 }
 
 /// Reads the statistics of each worker thread, by worker index.
-pub(crate) fn worker_stats() -> BTreeMap<usize, ProcStat> {
+pub(crate) fn worker_stats() -> BTreeMap<usize, ThreadUsage> {
     let all = fs::read_dir("/proc/self/task").into_iter().flatten();
     let thread = |entry: fs::DirEntry| {
         let text = fs::read_to_string(entry.path().join("stat")).ok()?;
         let name = text.split_once('(')?.1.rsplit_once(')')?.0;
         let number = name.strip_prefix("worker-")?.parse().ok()?;
-        Some((number, ProcStat::parse(&text)?))
+        let stat = ProcStat::parse(&text)?;
+        Some((number, ThreadUsage::read(&entry.path(), stat)))
     };
     all.flatten().filter_map(thread).collect()
 }

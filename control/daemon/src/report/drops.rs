@@ -147,7 +147,10 @@ pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
     let work = (0..)
         .zip(router.workers.totals())
         .map(|(number, totals)| WorkerSample {
-            cpu: threads.get(&number).map(|it| it.cpu).unwrap_or_default(),
+            cpu: threads
+                .get(&number)
+                .map(|it| it.stat.cpu)
+                .unwrap_or_default(),
             iterations: totals.turns,
             packets: totals.rx_packets,
         });

@@ -98,8 +98,15 @@ fn af_xdp(view: &ReportView<'_>, router: &Router) -> Option<AfXdp> {
     (view.config().af_xdp.enabled || !pods.is_empty()).then(|| AfXdp {
         pods: pods.len(),
         reason: pods.first().and_then(|it| it.reason.clone()),
-        cpus: router.worker_cpus().to_vec(),
+        cpus: pinned_cpus(),
     })
+}
+
+/// Returns each worker's CPU according to the kernel, or none unless all workers are pinned.
+fn pinned_cpus() -> Vec<usize> {
+    let threads = worker_stats().into_values();
+    let cpus: Option<_> = threads.map(|it| it.pinned_cpu).collect();
+    cpus.unwrap_or_default()
 }
 
 fn networks(view: &ReportView<'_>) -> Vec<Network> {
@@ -146,8 +153,8 @@ fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<W
             },
             heartbeat_age_ms: health.heartbeat_age.map(millis),
             panic: health.panic,
-            cpu_ms: thread.map(|it| millis(it.cpu)),
-            cpu: thread.map(|it| it.last_cpu),
+            cpu_ms: thread.map(|it| millis(it.stat.cpu)),
+            cpu: thread.map(|it| it.stat.last_cpu),
             load: work.map(|(time, work)| (millis(work.cpu) * 100).div_ceil(millis(time).max(1))),
             packets_per_iteration: work
                 .map(|(_, work)| work.packets.div_ceil(work.iterations.max(1))),

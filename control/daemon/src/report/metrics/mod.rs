@@ -131,7 +131,7 @@ fn workers(all: &mut Metrics, view: &ReportView<'_>, process: &ProcessUsage) {
         "CPU time of the worker's thread.",
     );
     for (worker, thread) in &process.workers {
-        let time = thread.cpu.as_secs_f64();
+        let time = thread.stat.cpu.as_secs_f64();
         family.set([("worker", &worker.to_string())], time);
     }
     let counters: [(_, _, fn(&_) -> u64); 5] = [
