@@ -50,6 +50,23 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 25m
         exp_samples: [{labels: '{alertname="ViaductWorkerBusy"}', value: 1}]
+  - name: ViaductWorkerStarved
+    interval: 1m
+    input_series:
+      - {series: 'viaduct_worker_stalls_total{instance="a", worker="0"}', values: '0+1x20'}
+      - {series: 'viaduct_worker_cpu_wait_seconds_total{instance="a", worker="1"}', values: '0+30x20'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples: [{labels: '{alertname="ViaductWorkerStarved"}', value: 2}]
+  - name: ViaductThrottled
+    interval: 1m
+    input_series:
+      - {series: 'viaduct_cpu_throttled_periods_total{instance="a"}', values: '0+300x20'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples: [{labels: '{alertname="ViaductThrottled"}', value: 1}]
   - name: ViaductOverload
     interval: 1m
     input_series:

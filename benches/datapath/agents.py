@@ -117,8 +117,10 @@ class ViaductCluster(Cluster):
         settings += "\nkernel_fallback.masquerade = true" if self.has_outside_server else ""
         path.write_text(CONFIGURATION.format(node=node, manifests=self.manifests, settings=settings, prefixes=prefixes))
         command = sandbox.inside(node.name, self.binaries / "viaduct", "run", "--config", path)
+        # A flood that measures the workers must not move to the fast path when it overloads them.
+        environment = os.environ | {"VIADUCT_MAX_QUEUE_WAIT_MS": "0"}
         with path.with_suffix(".log").open("w") as log:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
 
     def add_routes(self, count: int) -> None:
         for node in self.nodes:

@@ -49,6 +49,22 @@ groups:
         annotations:
           summary: Worker {{ $labels.worker }} of {{ $labels.instance }} uses over 95% of a CPU.
           description: Raise `workers.count` to spread the load over more CPUs.
+      - alert: ViaductWorkerStarved
+        expr: >-
+          increase(viaduct_worker_stalls_total[10m]) > 3
+          or rate(viaduct_worker_cpu_wait_seconds_total[10m]) > 0.2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Worker {{ $labels.worker }} of {{ $labels.instance }} waits for a CPU, or is throttled.
+          description: Its packets are delayed, and each stall drops those in its queues. `viaduct status` shows the cause.
+      - alert: ViaductThrottled
+        expr: rate(viaduct_cpu_throttled_periods_total[5m]) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A CPU limit throttles the agent on {{ $labels.instance }}.
+          description: Its workers pause with it. Remove the limit, and keep the CPU request.
       - alert: ViaductOverload
         expr: >-
           sum by (instance, by, reason) (rate(viaduct_dropped_packets_total{reason=~"exception-overload|handoff-full|no-frame|rx-dropped|rx-ring-full|trunk-full|tx-ring-full"}[5m]))

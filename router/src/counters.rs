@@ -77,6 +77,9 @@ pub(crate) struct WorkerCounters {
     pub(crate) checksums_finished: Counter,
     pub(crate) staged: Counter,
     pub(crate) short_fills: Counter,
+    pub(crate) stalls: Counter,
+    pub(crate) is_held_down: Counter,
+    pub(crate) overflows: Counter,
     pub(crate) handed_over: Counter,
     pub(crate) taken_over: Counter,
     pub(crate) icmp_errors: Counter,
@@ -164,6 +167,12 @@ pub struct WorkerTotals {
     pub staged: u64,
     /// Number of times that a fill ring was not fully refilled because the free pool was empty.
     pub short_fills: u64,
+    /// Number of times that packets waited too long, so that all flows moved to the fast path.
+    pub stalls: u64,
+    /// Whether the flows are still on the fast path after a stall.
+    pub is_held_down: bool,
+    /// Number of times that a queue was full, so that its flows moved to the fast path.
+    pub overflows: u64,
     /// ICMP errors generated.
     pub icmp_errors: u64,
     /// ICMP errors that were not sent, either because of the rate limit or because the offending
@@ -262,6 +271,9 @@ pub(crate) fn worker_totals(w: &WorkerCounters) -> WorkerTotals {
         checksums_finished: w.checksums_finished.get(),
         staged: w.staged.get(),
         short_fills: w.short_fills.get(),
+        stalls: w.stalls.get(),
+        is_held_down: w.is_held_down.get() != 0,
+        overflows: w.overflows.get(),
         icmp_errors: w.icmp_errors.get(),
         icmp_errors_suppressed: w.icmp_errors_suppressed.get(),
     }

@@ -53,6 +53,7 @@ reasons! {
     ExceptionOverload "exception-overload" "More packets needed exception handling than a worker processes in one iteration.",
     NoFrame "no-frame" "No free frame was left for a fragment, or for a packet that another worker handed over.",
     HandoffFull "handoff-full" "The queue to the worker that transmits on the egress interface was full.",
+    Late "late" "The packet waited for a stalled worker, and its flow has continued without it.",
     PuntFailed "punt-failed" "A worker could not pass the packet to the kernel.",
     TxRingFull "tx-ring-full" "The transmit ring of the egress interface is full.",
     MemifRingFull "memif-ring-full" "The receiving memif client has offered no free buffer: give it its own CPU, larger rings or more queues.",

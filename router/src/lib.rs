@@ -55,7 +55,8 @@ pub use bpf::{
     FlowCounts, FlowKey, FlowOrigin, FlowUsage, MAX_SAMPLE_LEN, MIN_DEFAULT_FLOWS, MapGauge,
     NatCandidate, NatOffload, NativeChange, NativePath, NativeState, NodePortConnection,
     NodePortTable, ObservabilityLevel, OriginalTuple, PacketHandler, PacketSample, PolicyMaps,
-    SampleFilter, TestProgram, TestRunVerdict, XdpMode, node_number, tunnels_big_tcp,
+    SampleFilter, TestProgram, TestRunVerdict, XdpMode, max_queue_wait, node_number,
+    tunnels_big_tcp,
 };
 pub use counters::{InterfaceTotals, SocketTotals, WorkerTotals};
 pub use drop_reason::DropReason;

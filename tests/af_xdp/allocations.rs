@@ -87,6 +87,7 @@ fn assert_no_allocations(workers: u8, mode: Option<&str>) {
             "--ignored",
             "--nocapture",
         ])
+        .env(crate::common::MAX_QUEUE_WAIT, "8000")
         .env(PINS, bed.pins())
         .env(WORKERS, workers.to_string())
         .env(

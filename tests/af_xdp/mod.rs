@@ -15,5 +15,6 @@ mod parts;
 mod queues;
 mod reinjection;
 mod rig;
+mod starvation;
 mod umem_leaks;
 mod zero_copy;

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::common::{
-    AgentSetup, LONG_HEARTBEAT, NodePair, Pod, TestAgent, TestAttachMode, wait_for,
+    AgentSetup, LONG_HEARTBEAT, MAX_QUEUE_WAIT, NodePair, Pod, TestAgent, TestAttachMode, wait_for,
 };
 
 pub(super) const PORT: u16 = 8080;
@@ -15,6 +15,8 @@ const ROUND_TRIPS: u64 = 40;
 pub(super) fn setup() -> AgentSetup<'static> {
     AgentSetup {
         workers: LONG_HEARTBEAT,
+        // As long as the heartbeat timeout. A full queue still moves its flows to the fast path.
+        environment: &[(MAX_QUEUE_WAIT, "8000")],
         attach_mode: Some(TestAttachMode::AfXdp),
         ..AgentSetup::default()
     }

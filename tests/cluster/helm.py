@@ -51,6 +51,9 @@ def values(cluster):
         chosen["loadBalancer"] = {"enabled": True, "pools": viaduct.pools()}
     if cluster.release:
         chosen["image"] = {"tag": cluster.release.name}
+    if cluster.af_xdp:
+        # All nodes share a few CPUs, and the checks count the workers' packets.
+        chosen["extraEnv"] = [{"name": "VIADUCT_MAX_QUEUE_WAIT_MS", "value": "8000"}]
     if cluster.memif_namespaces:
         chosen["memif"] = {"enabled": True, "namespaces": cluster.memif_namespaces}
     for setting in cluster.settings:

@@ -10,6 +10,10 @@ use super::{BPFFS, Node, Pod, TestAgent, TestAttachMode, Testbed, clsact, kernel
 /// It is not the rig's default, because the fast path would notice a hung agent this late too.
 pub const LONG_HEARTBEAT: &str = "heartbeat_timeout_ms = 8000";
 
+/// The environment variable with the milliseconds that a packet may wait for a worker. The rig sets
+/// 0, which keeps flows on a worker that falls behind, because most tests count its packets.
+pub const MAX_QUEUE_WAIT: &str = "VIADUCT_MAX_QUEUE_WAIT_MS";
+
 /// Environment variables that make an agent's periodic checks of the host ten times as frequent.
 pub const SHORT_TIMERS: &[(&str, &str)] = &[("VIADUCT_TEST_TIMER_DIVISOR", "10")];
 

@@ -82,6 +82,7 @@ impl TestAgent {
             .args(["run", "--config"])
             .arg(&self.file)
             .args(&self.arguments)
+            .env(super::MAX_QUEUE_WAIT, "0")
             .envs(self.environment.iter().map(|(k, v)| (k, v)))
             .stdin(Stdio::null())
             .stdout(Stdio::null())

@@ -56,7 +56,7 @@ use command::{need_installed, text};
 use testbed::BPFFS;
 use timing::is_full_run;
 
-pub use agent_setup::{AgentSetup, LONG_HEARTBEAT, SHORT_TIMERS, vtep_mac};
+pub use agent_setup::{AgentSetup, LONG_HEARTBEAT, MAX_QUEUE_WAIT, SHORT_TIMERS, vtep_mac};
 pub use api_server::{ApiServer, local_api_config};
 pub use attach_mode::{TestAttachMode, clsact, kernel_version};
 pub use capture::{capture, captured, captured_lengths};

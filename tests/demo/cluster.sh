@@ -78,7 +78,8 @@ write_configuration() {
 
 start_agent() { # NODE
     rm -f "$run/agent-$1.out"
-    spawn "agent-$1" "$1" "$viaduct" run --config "$run/node-$1.toml" \
+    # The flood measures the workers, so it must not move to the fast path when it overloads them.
+    VIADUCT_MAX_QUEUE_WAIT_MS=0 spawn "agent-$1" "$1" "$viaduct" run --config "$run/node-$1.toml" \
         --directory "$run" --bpffs "$pins"
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::markdown::blocks_of;
 use super::shell;
-use crate::common::{Testbed, plugin, prefix_of, run_ok};
+use crate::common::{MAX_QUEUE_WAIT, Testbed, plugin, prefix_of, run_ok};
 
 const WALKTHROUGH: &str = "## Three nodes on one machine";
 
@@ -84,6 +84,7 @@ fn pinned_workers_forward_in_the_walkthrough() {
             .args(["bash", "-euo", "pipefail", "-c", &script])
             .arg(plugin())
             .current_dir(bed.directory.path())
+            .env(MAX_QUEUE_WAIT, "0")
             .env("VIADUCT_TEST_RUN", prefix_of(std::process::id())),
     );
     let read = |name: &str| fs::read_to_string(bed.directory.path().join(name)).expect("a file");

@@ -199,6 +199,12 @@ pub struct Worker {
     pub cache_misses: u64,
     /// The number of times that a fill ring was not fully refilled because no frame was free.
     pub short_fills: u64,
+    /// The number of times that packets waited too long for the worker, so that all its flows moved
+    /// to the fast path.
+    pub stalls: u64,
+    /// The number of times that one of its queues was full, so that those flows moved to the fast
+    /// path.
+    pub overflows: u64,
     /// ICMP errors generated.
     pub icmp_errors: u64,
     /// The number of ICMP errors that were suppressed, either by the rate limit or because the

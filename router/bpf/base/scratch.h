@@ -61,6 +61,7 @@ struct scratch {
 	// For xdp_known_flows.h.
 	struct {
 		__u32 src_id, vni; // the ingress port, and its packet's network
+		__u32 slot; // of the worker's socket in `xsks`
 		__u8 stage; // for a flow that goes to the worker; 0 for memif
 		bool may_be_gso;
 	} xsk;

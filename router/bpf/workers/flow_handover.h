@@ -12,6 +12,9 @@
 // once the worker has sent all followers. Meanwhile the other end's ACKs queue behind them, which
 // makes a TCP sender pause. A flow that does not pause moves after MAX_FOLLOWERS all the same.
 //
+// The flows of a full queue leave in the same way. No flow follows a stalled worker, which drops
+// its packets (backpressure.h).
+//
 // In every mode, the packets after a fragmented UDP datagram follow its fragments in the same way,
 // whether the sender or a worker makes them.
 //
@@ -62,6 +65,7 @@ static __always_inline void count_followers(struct worker_heartbeat *beat,
 					    const struct scratch *scratch)
 {
 	beat->follower_queued_ns = scratch->now_ns;
+	note_waiting_packet(beat, scratch->now_ns);
 	__sync_fetch_and_add(&beat->followers_queued, scratch->pkt.wire_packets);
 }
 
@@ -105,11 +109,12 @@ __noinline int follows_worker(void)
 		return false;
 	if ((__s64)(scratch->now_ns - beat->follower_queued_ns) > FOLLOWER_TIMEOUT_NS)
 		beat->followers_queued = beat->followers_sent;
-	waiting = beat->followers_queued - beat->followers_sent;
+	waiting = beat->intake == INTAKE_STALLED ? 0 : beat->followers_queued - beat->followers_sent;
 	if (only_acknowledges(&scratch->pkt))
 		return stage >= STAGE_FOLLOWING && waiting > 0;
 	if (!heartbeat_is_fresh(beat) || waiting >= MAX_FOLLOWERS ||
-	    (stage >= STAGE_FOLLOWING && (waiting <= 0 || !--end->followers_left))) {
+	    (stage < STAGE_FOLLOWING ? beat->intake != INTAKE_OPEN :
+				       waiting <= 0 || !--end->followers_left)) {
 		end->stage = STAGE_READY;
 		return false;
 	}

@@ -5,8 +5,12 @@
 #include <linux/pkt_cls.h>
 
 #include "../monitor/flows.h"
+#include "../workers/backpressure.h"
 #include "../workers/upcall.h"
 #include "xdp_known_flows.h"
+
+// The most bytes in front of the IP packet: VXLAN over IPv6, and the admission header.
+#define MAX_XSK_OVERHEAD (2 * ETH_HLEN + 40 + 8 + 8 + sizeof(struct admission_header))
 
 // Makes the AF_XDP socket of the packet's queue the target of XDP_REDIRECT. Returns false if no
 // worker can take the packet.
@@ -15,8 +19,17 @@ static __always_inline bool select_xsk(struct xdp_md *ctx, const struct device_e
 	__u32 queue = ctx->rx_queue_index;
 
 	// If the slot has no socket, as after a crash, the helper returns the action in its flags.
-	return queue < dev->queues && worker_is_alive(queue_owner(dev, queue)) &&
+	return queue < dev->queues && queue_is_open(queue_owner(dev, queue), dev->xsk_base + queue) &&
 	       bpf_redirect_map(&xsks, dev->xsk_base + queue, XDP_PASS) == XDP_REDIRECT;
+}
+
+// Like `select_xsk`, for a worker that has no socket on the packet's queue.
+__noinline int upcall_veth_is_open(__u32 worker)
+{
+	const struct upcall_entry *veth = bpf_map_lookup_elem(&upcall_veths, &worker);
+
+	return veth && queue_is_open(worker, veth->xsk_slot) &&
+	       bpf_map_lookup_elem(&xsks, &veth->xsk_slot);
 }
 
 static __always_inline int redirected(void)
@@ -115,7 +128,7 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 
 	if (dev->queues > 1 && dev->generic_xdp)
 		worker = worker_of_flow(ctx->ingress_ifindex);
-	if (!scratch || (worker == owner ? !select_xsk(ctx, dev) : !lookup_upcall(worker)))
+	if (!scratch || (worker == owner ? !select_xsk(ctx, dev) : !upcall_veth_is_open(worker)))
 		return XDP_PASS;
 	scratch->xsk.stage = STAGE_ON_WORKER + worker;
 	scratch->xsk.may_be_gso = dev->generic_xdp;
@@ -131,12 +144,15 @@ static __always_inline int redirect_known_flow(struct xdp_md *ctx, const struct 
 		trace_set_accountable(true);
 		trace_finish(HANDLER_WORKERS);
 	}
-	if (worker != owner && !select_upcall_veth(ctx, worker))
+	if (worker != owner && !select_upcall_veth(ctx, worker)) {
+		charge_queue(worker, 0);
 		return XDP_DROP;
+	}
 	if (admission != ADMIT_PLAIN && !push_admission_header(ctx, admission)) {
 		count_outcome(OUTCOME_MALFORMED);
 		return XDP_DROP;
 	}
+	charge_queue(worker, slots_for(scratch->pkt.length + MAX_XSK_OVERHEAD));
 	return admission == ADMIT_REINJECT ? XDP_REDIRECT : redirected();
 }
 

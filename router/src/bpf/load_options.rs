@@ -12,7 +12,7 @@ use viaduct_fib::{
 
 use super::{
     MAX_INTERFACES, MAX_NEXT_HOPS, failed, flow_resize, format_error_chain, kernel_at_least,
-    nodeport, object, reset_timeout, small_maps, udp_flows,
+    max_queue_wait, nodeport, object, reset_timeout, small_maps, udp_flows,
 };
 use crate::error::RouterError;
 use crate::upcall;
@@ -88,9 +88,12 @@ impl BpfLoadOptions {
             1
         };
         let timeout_ns = u64::try_from(self.heartbeat_timeout.as_nanos()).unwrap_or(u64::MAX);
+        let max_wait = max_queue_wait().unwrap_or_default();
+        let max_wait_ns = u64::try_from(max_wait.as_nanos()).unwrap_or(u64::MAX);
         let ports = FAST_PATH_SNAT_PORTS;
         loader
             .override_global("heartbeat_timeout_ns", &timeout_ns, true)
+            .override_global("max_queue_wait_ns", &max_wait_ns, true)
             .override_global("fail_closed", &u32::from(self.features.fail_closed), true)
             .override_global("has_fast_path", &u32::from(self.features.fast_path), true)
             .override_global(
@@ -135,6 +138,7 @@ impl BpfLoadOptions {
             .override_global("reverse_nat_mark", &REVERSE_NAT_MARK, true)
             .map_max_entries("flow_table", self.flow_capacity())
             .map_max_entries("xsks", self.slots)
+            .map_max_entries("queue_credits", self.slots)
             .map_max_entries("native_peers", native_peers)
             .map_max_entries("native_leases", 2 * native_peers)
             .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_INTERFACES))

@@ -4,6 +4,7 @@
 #[deny(unsafe_code)]
 pub(crate) mod attach;
 mod backend_slots;
+mod backpressure;
 mod bandwidth;
 mod capture;
 mod dsr;
@@ -35,6 +36,7 @@ mod outcomes;
 mod policy;
 mod reset_timeout;
 mod ruleset_epoch;
+mod shared_array;
 mod small_maps;
 mod socket_lb;
 mod steering;
@@ -47,11 +49,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aya::Ebpf;
-use aya::maps::Map;
 use aya::programs::{Program, SchedClassifier, Xdp};
 use aya::util::KernelVersion;
 
 use self::attach::{AttachPoint, AttachedProgram, egress_filter_devices};
+use self::backpressure::CREDIT_BYTES;
+pub(crate) use self::backpressure::QueueCredit;
+pub use self::backpressure::max_queue_wait;
 pub(crate) use self::capture::SampleRing;
 pub use self::capture::{MAX_SAMPLE_LEN, PacketSample, SampleFilter};
 pub use self::dsr::DsrDrops;
@@ -64,8 +68,8 @@ use self::flow_table::FlowTable;
 pub use self::flow_table::FlowUsage;
 pub use self::flows::{FlowCounts, FlowKey, FlowOrigin, PacketHandler, node_number};
 pub use self::gauges::MapGauge;
-use self::heartbeat::{HeartbeatMap, map_heartbeat};
-pub(crate) use self::heartbeat::{MAX_WORKERS, WorkerHeartbeat};
+use self::heartbeat::HEARTBEAT_BYTES;
+pub(crate) use self::heartbeat::{Intake, MAX_WORKERS, WorkerHeartbeat};
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
 use self::libbpf::SharedMaps;
 pub(crate) use self::link::{link_ifindex, replace_program};
@@ -79,6 +83,7 @@ pub(crate) use self::native::{NativeRouting, ProbeLink};
 pub use self::nodeport::{NodePortConnection, NodePortTable};
 pub use self::outcomes::BpfVerdictCounts;
 pub use self::policy::PolicyMaps;
+use self::shared_array::SharedArray;
 pub(crate) use self::socket_lb::{
     GroupIndexKey, L4Addr, ServiceMapEntry, SocketPrograms, socket_map_pins,
 };
@@ -160,7 +165,8 @@ pub struct BpfDatapath {
     pub node_ports: Option<NodePortTable>,
     /// The map with the number of completed nftables transactions, and its value.
     ruleset_epoch: (BpfArray<u32>, u32),
-    heartbeat: Arc<HeartbeatMap>,
+    heartbeat: Arc<SharedArray<HEARTBEAT_BYTES>>,
+    queue_credits: Arc<SharedArray<CREDIT_BYTES>>,
     pub(crate) pins: PathBuf,
     pub(crate) links: BTreeMap<(AttachPoint, u32), AttachedProgram>,
     /// Whether tc ingress programs attach as clsact filters instead of tcx links.
@@ -240,13 +246,8 @@ impl BpfDatapath {
         flow_table::remove_if_stale(pins);
         let old_flows = OldFlowTable::open(pins, load.flow_capacity());
         let mut ebpf = load.load(Some(pins), old_flows.is_some())?;
-        let Some(Map::Array(data)) = ebpf.map("heartbeat") else {
-            return Err(RouterError::new(
-                "cannot load the BPF programs",
-                "no heartbeat map",
-            ));
-        };
-        let heartbeat = Arc::new(map_heartbeat(data)?);
+        let heartbeat = SharedArray::map(&ebpf, "heartbeat", MAX_WORKERS)?;
+        let queue_credits = SharedArray::map(&ebpf, "queue_credits", load.slots as usize)?;
         let memif_maps = (load.features.memif).then(|| SharedMaps::new(&ebpf, &memif::SHARED_MAPS));
         let reset_maps = reset_timeout::shared_maps(&ebpf)?;
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
@@ -286,6 +287,7 @@ impl BpfDatapath {
             load_warnings: kept_size.into_iter().collect(),
             ebpf,
             heartbeat,
+            queue_credits,
             pins: pins.to_owned(),
             links: BTreeMap::new(),
             clsact: false,
@@ -309,6 +311,7 @@ impl BpfDatapath {
         for own in [
             "route_cache",
             "last_detour",
+            "queue_credits",
             "queued_rounds",
             "upcall_usage",
             "upcall_shares",
@@ -341,7 +344,12 @@ impl BpfDatapath {
     }
 
     pub(crate) fn beat(&self, worker: usize) -> WorkerHeartbeat {
-        WorkerHeartbeat::new(&self.heartbeat, worker)
+        WorkerHeartbeat(self.heartbeat.value(worker))
+    }
+
+    /// Returns the credit of the socket in a slot of the XSK map.
+    pub(crate) fn queue_credit(&self, slot: u32) -> QueueCredit {
+        QueueCredit(self.queue_credits.value(slot as usize))
     }
 
     /// Retries failed BPF map writes, and reverts changes that other processes made to the maps and

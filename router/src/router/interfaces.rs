@@ -311,12 +311,14 @@ impl Router {
         &mut self,
         interface: InterfaceId,
         attached: &AttachedInterface,
-        links: Vec<Box<InterfaceQueues>>,
+        mut links: Vec<Box<InterfaceQueues>>,
     ) -> Result<(), RouterError> {
-        for (worker, link) in links.iter().enumerate() {
-            for (queue, xsk) in attached.queues_of(worker, links.len()).zip(&link.queues) {
-                self.programs
-                    .set_socket(first_xsk_slot(interface) + queue, xsk.fd())?;
+        let workers = links.len();
+        for (worker, link) in links.iter_mut().enumerate() {
+            for (queue, xsk) in attached.queues_of(worker, workers).zip(&link.queues) {
+                let slot = first_xsk_slot(interface) + queue;
+                self.programs.set_socket(slot, xsk.fd())?;
+                link.credits.push(self.programs.queue_credit(slot));
             }
         }
         let underlay = self.attached(InterfaceId::UNDERLAY).is_some();

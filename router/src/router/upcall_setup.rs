@@ -60,6 +60,7 @@ impl UpcallVeths {
             let link = Box::new(InterfaceQueues {
                 interface,
                 depths: vec![depth],
+                credits: vec![programs.queue_credit(entry.slot)],
                 queues: vec![xsk],
                 private: vec![None],
                 senders: 1,

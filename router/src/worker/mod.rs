@@ -7,12 +7,14 @@
     clippy::panic
 )]
 
+mod backpressure;
 mod batch;
 pub(crate) mod drop_samples;
 mod exceptions;
 mod followers;
 mod handoff;
 mod handoff_bench;
+mod hold_down;
 mod idle;
 mod io;
 mod memif;
@@ -25,6 +27,7 @@ use std::time::Duration;
 use crossbeam::queue::ArrayQueue;
 use viaduct_fib::{FibReader, InterfaceId};
 
+use self::backpressure::Backpressure;
 use self::batch::BatchContext;
 use self::drop_samples::DropSampleQueue;
 use self::exceptions::ExceptionQueue;
@@ -116,6 +119,7 @@ pub(crate) struct Worker {
     ahead: Vec<(ReceivedPacket, Prefetched)>,
     heartbeat: WorkerHeartbeat,
     heartbeat_timeout: Duration,
+    backpressure: Backpressure,
     idle_policy: IdlePolicy,
     /// The index of the port that is served first in an iteration of the worker's loop. The index
     /// rotates through the ports.
@@ -171,6 +175,7 @@ impl Worker {
             ahead: Vec::with_capacity(PREFETCH_BATCH),
             heartbeat: parts.heartbeat,
             heartbeat_timeout: parts.heartbeat_timeout,
+            backpressure: Backpressure::new(parts.heartbeat_timeout),
             idle_policy: IdlePolicy::new(parts.adaptive, parts.batch_delay),
             first: 0,
         }
@@ -221,8 +226,9 @@ impl Worker {
     /// hand-offs count as a whole batch.
     fn poll_once(&mut self) -> usize {
         let tick = sys::now();
-        self.heartbeat.record(tick);
         self.io.begin(tick);
+        self.check_backpressure(tick);
+        self.heartbeat.record(tick);
         self.io.shared.counters.turns.add(1);
         let mut worked = self.handle_messages(tick);
         self.refresh_limits();
@@ -269,7 +275,8 @@ impl Worker {
         if self.io.is_upcall(link) && self.io.try_advance_round(link) {
             self.heartbeat.begin_upcall_round();
         }
-        if !self.io.has_received(link, queue) {
+        // After a stall in this iteration, the next one drops the packets.
+        if !self.io.has_received(link, queue) || self.heartbeat.is_stalled() {
             // With many pods most queues are idle, so skip loading the FIB for them.
             let none = BatchSummary {
                 any: false,

@@ -231,6 +231,11 @@ impl Xsk {
         self.rx.produced().wrapping_sub(self.rx.local_index)
     }
 
+    /// Returns the most descriptors that can wait in the RX ring until the next refill.
+    pub(crate) fn rx_capacity(&self) -> u32 {
+        self.receiving.min(self.rx.size)
+    }
+
     /// Returns the total number of descriptors received, modulo 2^32.
     pub(crate) const fn rx_count(&self) -> u32 {
         self.rx.local_index

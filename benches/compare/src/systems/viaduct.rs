@@ -55,6 +55,8 @@ impl ViaductProcess {
             .command(&program.to_string_lossy())
             .args(["run", "--config"])
             .arg(&file)
+            // A flood that measures the workers must not move to the fast path.
+            .env("VIADUCT_MAX_QUEUE_WAIT_MS", "0")
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()

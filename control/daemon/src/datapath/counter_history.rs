@@ -20,6 +20,8 @@ pub(crate) struct CounterSample {
     pub(crate) drops: BTreeMap<String, u64>,
     /// The counters of each worker.
     pub(crate) work: Vec<WorkerSample>,
+    /// The periods in which a CPU limit has throttled the agent.
+    pub(crate) throttled_periods: u64,
 }
 
 /// The cumulative counters of one worker.
@@ -31,6 +33,11 @@ pub(crate) struct WorkerSample {
     pub(crate) iterations: u64,
     /// Packets received.
     pub(crate) packets: u64,
+    /// The time spent waiting for a CPU, and the number of those waits.
+    pub(crate) cpu_wait: Duration,
+    pub(crate) time_slices: u64,
+    /// The number of times that its flows moved to the fast path, because it did not run.
+    pub(crate) stalls: u64,
 }
 
 impl WorkerSample {
@@ -39,6 +46,9 @@ impl WorkerSample {
             cpu: self.cpu.saturating_sub(before.cpu),
             iterations: self.iterations.saturating_sub(before.iterations),
             packets: self.packets.saturating_sub(before.packets),
+            cpu_wait: self.cpu_wait.saturating_sub(before.cpu_wait),
+            time_slices: self.time_slices.saturating_sub(before.time_slices),
+            stalls: self.stalls.saturating_sub(before.stalls),
         }
     }
 }
@@ -52,6 +62,7 @@ impl CounterSample {
             *packets = packets.saturating_sub(before.drops.get(reason).copied().unwrap_or(0));
         }
         self.drops.retain(|_, packets| *packets > 0);
+        self.throttled_periods = (self.throttled_periods).saturating_sub(before.throttled_periods);
         for (work, before) in self.work.iter_mut().zip(&before.work) {
             *work = work.since(*before);
         }

@@ -96,6 +96,7 @@ mod tests {
             "exception-overload",
             "no-frame",
             "handoff-full",
+            "late",
             "punt-failed",
             "tx-ring-full",
             "memif-ring-full",

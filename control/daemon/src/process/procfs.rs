@@ -26,6 +26,10 @@ pub(crate) struct ThreadUsage {
     pub(crate) stat: ProcStat,
     /// The only CPU on which the thread may run. A change of the cpuset can override its pinning.
     pub(crate) pinned_cpu: Option<usize>,
+    /// The time for which the thread was runnable but did not run, and the number of times that it
+    /// got a CPU (Documentation/scheduler/sched-stats.rst). Both are zero without `SCHED_INFO`.
+    pub(crate) cpu_wait: Duration,
+    pub(crate) time_slices: u64,
 }
 
 impl ThreadUsage {
@@ -34,8 +38,12 @@ impl ThreadUsage {
         let status = read("status");
         let mut lines = status.lines();
         let allowed = lines.find_map(|it| it.strip_prefix("Cpus_allowed_list:"));
+        let schedstat = read("schedstat");
+        let field = |index| schedstat.split_whitespace().nth(index)?.parse::<u64>().ok();
         Self {
             stat,
+            cpu_wait: Duration::from_nanos(field(1).unwrap_or(0)),
+            time_slices: field(2).unwrap_or(0),
             pinned_cpu: allowed.and_then(|it| it.trim().parse().ok()),
         }
     }

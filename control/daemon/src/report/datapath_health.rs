@@ -1,9 +1,9 @@
 //! Reports the health of the workers and the eBPF maps.
 
 use viaduct_fib::InterfaceId;
-use viaduct_router::{Router, WorkerHealth, WorkerLiveness};
+use viaduct_router::{AttachedInterface, Router, WorkerHealth, WorkerLiveness};
 
-use super::ReportView;
+use super::{ReportView, worker_load};
 use crate::problem::{NodeProblem, Subject};
 
 /// Returns the datapath's problems. The node is marked as not ready if a worker is unresponsive or
@@ -23,6 +23,9 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         ))
     });
     let without_sockets: Vec<_> = without_sockets.collect();
+    let pods = view.agent.interfaces.iter().map(|it| InterfaceId(it.id));
+    let mut attached = pods.filter_map(|it| router.attached(it));
+    let uses_af_xdp = attached.any(AttachedInterface::has_sockets);
     drop(router);
     let unhealthy = (0..)
         .zip(&workers)
@@ -35,6 +38,9 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
                 .with_key(format!("worker {index}"))
         })
         .collect();
+    if uses_af_xdp {
+        all.extend(worker_load::problems(view));
+    }
     if view.learning {
         let text = "the agent has just started, and no other node has responded yet".to_owned();
         let fix = "wait 10 seconds; `viaduct peers` shows which nodes respond";

@@ -13,11 +13,11 @@ use viaduct_policy::{Direction, selecting_host_policies, selecting_policies};
 use viaduct_reconciler::{DenyCounter, DropCounters, InterfaceStatus};
 use viaduct_router::{BpfVerdictCounts, DropReason, DsrDrops, Router, SocketTotals};
 
-use super::ReportView;
 use super::conntrack::{self, CONNTRACK};
 use super::dsr::dsr_drops;
 use super::memif::TAP_FULL;
-use crate::datapath::counter_history::{CounterSample, WorkerSample};
+use super::{ReportView, worker_load};
+use crate::datapath::counter_history::CounterSample;
 use crate::ipcache::PodLookup;
 use crate::process::procfs;
 
@@ -142,22 +142,11 @@ pub(crate) fn counts(view: &ReportView<'_>) -> CounterSample {
     for row in all.into_iter().filter(|it| it.verdict.is_datapath_drop()) {
         *drops.entry(row.reason).or_default() += row.packets;
     }
-    let threads = procfs::worker_stats();
-    let router = view.router.lock();
-    let work = (0..)
-        .zip(router.workers.totals())
-        .map(|(number, totals)| WorkerSample {
-            cpu: threads
-                .get(&number)
-                .map(|it| it.stat.cpu)
-                .unwrap_or_default(),
-            iterations: totals.turns,
-            packets: totals.rx_packets,
-        });
+    let work = worker_load::sample(view);
     CounterSample {
-        work: work.collect(),
-        datapaths: datapath_packets(view, &router),
+        datapaths: datapath_packets(view, &view.router.lock()),
         drops,
+        ..work
     }
 }
 

@@ -31,6 +31,7 @@ mod services;
 mod status;
 mod storage;
 mod tables;
+mod worker_load;
 
 use std::sync::Arc;
 

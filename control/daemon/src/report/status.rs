@@ -170,6 +170,8 @@ fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<W
             checksums_finished: totals.checksums_finished,
             cache_misses: totals.staged,
             short_fills: totals.short_fills,
+            stalls: totals.stalls,
+            overflows: totals.overflows,
             icmp_errors: totals.icmp_errors,
             icmp_errors_suppressed: totals.icmp_errors_suppressed,
         }

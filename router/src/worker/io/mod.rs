@@ -1,5 +1,6 @@
 //! A worker's packet I/O: its frame pool, and its RX and TX queues.
 
+mod backlog;
 mod links;
 mod memif;
 mod multi_buffer;
@@ -17,6 +18,7 @@ use self::pool::FramePool;
 pub(crate) use self::private_umem::PrivateUmem;
 use super::handoff::Handoff;
 use super::{BATCH, WorkerShared};
+use crate::bpf::QueueCredit;
 use crate::counters::InterfaceCounters;
 use crate::forward::Admission;
 use crate::memif::MemifSender;
@@ -32,6 +34,8 @@ pub(crate) struct InterfaceQueues {
     /// For each queue, the controller that decides how many frames to keep in the queue's fill
     /// ring.
     pub(crate) depths: Vec<FillDepth>,
+    /// For each queue, the frames that XDP may still send to it.
+    pub(crate) credits: Vec<QueueCredit>,
     /// For each queue, its UMEM if that is not the worker's.
     pub(crate) private: Vec<Option<PrivateUmem>>,
     /// Number of queues that can transmit. They come first in `queues`. Without any, the worker
@@ -47,6 +51,7 @@ impl InterfaceQueues {
             interface,
             queues: Vec::new(),
             depths: Vec::new(),
+            credits: Vec::new(),
             private: Vec::new(),
             senders: 0,
         }

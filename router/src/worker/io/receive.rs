@@ -165,20 +165,23 @@ impl WorkerIo {
     /// Ends a batch: tops up the fill ring, then releases the consumed RX descriptors. In this
     /// order, a worker that hangs at any point withholds at most one RX ring of frames.
     pub(in crate::worker) fn refill(&mut self, link: usize, queue: usize, batch: BatchSummary) {
-        self.top_up(link, queue, batch);
+        if self.top_up(link, queue, batch) {
+            self.renew_credit(link, queue);
+        }
         let link = self.links.get_mut(link).filter(|_| batch.any);
         if let Some(xsk) = link.and_then(|link| link.queues.get_mut(queue)) {
             xsk.receive_done();
         }
     }
 
-    fn top_up(&mut self, link: usize, queue: usize, batch: BatchSummary) {
+    /// Returns whether the fill ring lacked frames.
+    fn top_up(&mut self, link: usize, queue: usize, batch: BatchSummary) -> bool {
         let Some(link) = self.links.get_mut(link) else {
-            return;
+            return false;
         };
         let (Some(xsk), Some(depth)) = (link.queues.get_mut(queue), link.depths.get_mut(queue))
         else {
-            return;
+            return false;
         };
         let visit = QueueSnapshot {
             now: self.now.0,
@@ -193,7 +196,7 @@ impl WorkerIo {
         };
         let missing = depth.frames_to_add(&visit, loans);
         if missing == 0 {
-            return;
+            return false;
         }
         for _ in 0..missing {
             // Borrowing must leave the reserve for packets in flight and for other queues' own
@@ -210,5 +213,6 @@ impl WorkerIo {
         }
         depth.record_refill(xsk.filled(), xsk.receiving(), loans);
         xsk.fill_done();
+        true
     }
 }

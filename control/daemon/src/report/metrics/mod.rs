@@ -16,6 +16,7 @@ use super::problems::problems;
 use crate::cni::prefix_usage;
 use crate::exposition::{Metrics, MonotonicCounters};
 use crate::problem::Subject;
+use crate::process::cpu_limit;
 use crate::process::procfs::{NetDevCounters, ProcessUsage};
 
 /// The data that is needed to build the metrics, in addition to the data in a [`ReportView`].
@@ -134,7 +135,20 @@ fn workers(all: &mut Metrics, view: &ReportView<'_>, process: &ProcessUsage) {
         let time = thread.stat.cpu.as_secs_f64();
         family.set([("worker", &worker.to_string())], time);
     }
-    let counters: [(_, _, fn(&_) -> u64); 5] = [
+    let family = all.counter(
+        "viaduct_worker_cpu_wait_seconds",
+        "Time for which the worker's thread was runnable, but waited for a CPU.",
+    );
+    for (worker, thread) in &process.workers {
+        let time = thread.cpu_wait.as_secs_f64();
+        family.set([("worker", &worker.to_string())], time);
+    }
+    all.counter(
+        "viaduct_cpu_throttled_periods",
+        "Periods in which a cgroup's CPU limit throttled the agent.",
+    )
+    .set([], cpu_limit::throttled_periods());
+    let counters: [(_, _, fn(&_) -> u64); 7] = [
         (
             "viaduct_worker_turns",
             "Iterations of the worker's polling loop; received packets divided by this is the \
@@ -160,6 +174,17 @@ fn workers(all: &mut Metrics, view: &ReportView<'_>, process: &ProcessUsage) {
             "viaduct_worker_short_fills",
             "Times that a fill ring was not fully refilled because no frames were free.",
             |it| it.short_fills,
+        ),
+        (
+            "viaduct_worker_stalls",
+            "Times that the worker left packets waiting for 50 ms, so that its flows moved to the \
+             fast path.",
+            |it| it.stalls,
+        ),
+        (
+            "viaduct_worker_overflows",
+            "Times that a queue of the worker was full, so that its flows moved to the fast path.",
+            |it| it.overflows,
         ),
     ];
     for (name, help, count) in counters {
