@@ -20,6 +20,8 @@ enum Nic {
     Virtio,
     /// virtio-net without the DMA API, which zero-copy needs.
     PlainVirtio,
+    /// virtio-net with spare queues, which its driver enables while XDP is attached.
+    MultiQueueVirtio,
 }
 
 /// Replaces a node's veth with an emulated NIC.
@@ -172,6 +174,47 @@ fn a_refusal_falls_back_to_copy_mode_with_its_reason() {
     let (_, doctor) = pair.agents[0].command("doctor");
     assert!(doctor.contains("its driver refused zero-copy"), "{doctor}");
     assert_workers_forward(&pair, 1450);
+}
+
+/// Returns the current number of a node's combined channels, which ethtool prints last.
+fn channels(node: &Node) -> u32 {
+    let text = node.namespace.run("ethtool -l eth0");
+    let count = text.rsplit("Combined:").next().map(str::trim);
+    count.and_then(|it| it.parse().ok()).expect(&text)
+}
+
+#[test]
+#[ignore = "needs emulated NICs: ./dev test zero-copy"]
+fn queues_that_xdp_adds_cause_no_second_attachment() {
+    let mut pair = pair(Nic::MultiQueueVirtio);
+    let check = |pair: &NodePair| {
+        let ([web, far], node, agent) = (&pair.pods, &pair.nodes[0], &pair.agents[0]);
+        // The agent compares the queues before it accepts an MTU.
+        for mtu in [1400, 1500] {
+            node.namespace.run(&format!("ip link set eth0 mtu {mtu}"));
+            wait_for("the new MTU", || agent.status().pod_mtu == Some(mtu - 50));
+        }
+        let log = agent.log();
+        assert_eq!(log.matches("underlay attached").count(), 1, "{log}");
+        let device = agent.status().underlay.device.expect("an attachment");
+        assert_eq!(2 * device.queues, channels(node), "{device:?}");
+        web.namespace.await_ping(&far.v4());
+        // The flows that arrive on the added queues bypass the workers.
+        wait_for("the workers to send and receive on the NIC", || {
+            let before = agent.interface("underlay").workers;
+            let arrived = [(web, far), (far, web)]
+                .map(|(from, to)| from.udp_flows(to, &to.v4(), 32, 4).received);
+            let after = agent.interface("underlay").workers;
+            arrived == [128; 2]
+                && after.tx_packets > before.tx_packets
+                && after.rx_packets > before.rx_packets
+        });
+    };
+    check(&pair);
+    // The next agent finds the XDP program attached, and the queues added.
+    pair.agents[0].kill();
+    pair.agents[0].start();
+    check(&pair);
 }
 
 #[test]

@@ -6,7 +6,8 @@
 # If PACKAGES is empty, the guest runs this machine's programs. Otherwise it has a root filesystem
 # of its own with those packages, and boots with systemd if they include systemd-sysv.
 #
-# With VIADUCT_VM_NICS=1, the guest has pairs of NICs that are connected only to each other.
+# With VIADUCT_VM_NICS=1, the guest has pairs of NICs that are connected only to each other. That
+# needs root.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
 checkout=$(realpath "$here/../..")
@@ -54,6 +55,7 @@ printf '\nexit code %s\n' \$?
 EOF
 (cd "$initramfs" && find . | cpio --quiet -o -H newc) >"$work/initrd"
 
+cpus=${VIADUCT_VM_CPUS:-2}
 case $architecture in
 amd64) qemu=(qemu-system-x86_64 -cpu Westmere) console=ttyS0 ;;
 arm64) qemu=(qemu-system-aarch64 -machine virt -cpu neoverse-n1) console=ttyAMA0 ;;
@@ -66,20 +68,34 @@ if [ -n "${VIADUCT_VM_NICS:-}" ]; then
     qemu=(env "QEMU_MODULE_DIR=$libraries/qemu" "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries"
         "$emulator/usr/bin/${qemu[0]}" "${qemu[@]:1}" -machine q35
         -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios")
-    models=(igb "virtio-net-pci,disable-legacy=on,iommu_platform=on" virtio-net-pci)
-    for hub in "${!models[@]}"; do
+    models=(igb "virtio-net-pci,disable-legacy=on,iommu_platform=on" virtio-net-pci "virtio-net-pci,mq=on")
+    for pair in "${!models[@]}"; do
         for node in 1 2; do
-            qemu+=(-netdev "hubport,id=link$hub$node,hubid=$hub" -device "pcie-root-port,id=slot$hub$node,chassis=$hub$node"
-                -device "${models[hub]},netdev=link$hub$node,bus=slot$hub$node,mac=52:54:76:64:0$hub:0$node,romfile=")
+            backend=hubport,hubid=$pair
+            # A hub has one queue. The guest uses a queue per CPU, and XDP takes as many again.
+            [[ ${models[pair]} != *mq=on ]] ||
+                backend=tap,ifname=tap$node,queues=$((2 * cpus)),vnet_hdr=off,script=no,downscript=no
+            qemu+=(-netdev "$backend,id=link$pair$node" -device "pcie-root-port,id=slot$pair$node,chassis=$pair$node"
+                -device "${models[pair]},netdev=link$pair$node,bus=slot$pair$node,mac=52:54:76:64:0$pair:0$node,romfile=")
         done
     done
+    # The TAP devices and their bridge are in a network namespace that ends with QEMU.
+    cat >"$work/links" <<EOF
+link add switch up type bridge
+tuntap add tap1 mode tap multi_queue
+tuntap add tap2 mode tap multi_queue
+link set tap1 up master switch
+link set tap2 up master switch
+EOF
+    # shellcheck disable=SC2016 # The inner shell expands its arguments.
+    qemu=(unshare --net sh -c 'ip -batch "$0" && exec "$@"' "$work/links" "${qemu[@]}")
 fi
 kernel=$sysroot/boot/vmlinuz-$version
 [ -e "$kernel" ] || kernel=$sysroot/lib/modules/$version/vmlinuz
 echo "Linux $version:"
 # Randomised addresses would make QEMU translate a program again each time that it starts.
 speed="norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
-"${qemu[@]}" -accel tcg,thread=multi -smp "${VIADUCT_VM_CPUS:-2}" -m 4G -nodefaults -no-reboot -display none -serial stdio \
+"${qemu[@]}" -accel tcg,thread=multi -smp "$cpus" -m 4G -nodefaults -no-reboot -display none -serial stdio \
     -virtfs "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap" \
     -kernel "$kernel" -initrd "$work/initrd" \
     -append "console=$console quiet loglevel=3 panic=-1 $speed systemd.run=/command" </dev/null | tee "$work/log"

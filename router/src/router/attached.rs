@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use viaduct_encap::{MacAddr, Vni};
 
+use super::nic::WatchedSettings;
 use crate::bpf::XdpMode;
 use crate::error::RouterError;
 use crate::sys::{self, Offload};
@@ -48,6 +49,8 @@ pub struct AttachedInterface {
     pub not_zero_copy: Option<String>,
     /// Whether a jumbo MTU ruled out zero-copy mode. `None` if that mode was not wanted.
     pub(crate) bound_with_jumbo_mtu: Option<bool>,
+    /// The underlay's settings just after its XDP program attached.
+    pub(crate) watched: Option<WatchedSettings>,
     /// The number of RX queues, each of which is owned by a worker thread. This is zero if the
     /// interface uses the tc hook instead of XDP.
     pub queues: u32,
@@ -79,6 +82,14 @@ impl AttachedInterface {
     /// Returns whether the workers have AF_XDP sockets on the interface.
     pub const fn has_sockets(&self) -> bool {
         self.attachment.xdp_mode().is_some()
+    }
+
+    /// Appends a clause to the reason.
+    pub(super) fn add_reason(&mut self, clause: &str) {
+        self.reason = Some(match self.reason.take() {
+            Some(reason) => format!("{reason}; {clause}"),
+            None => clause.to_owned(),
+        });
     }
 
     /// Returns the RX queues that belong to one of `workers` workers.

@@ -8,6 +8,7 @@ mod memif;
 mod mode_change;
 mod nat_tracking;
 mod native;
+mod nic;
 mod options;
 mod probe;
 mod stats;

@@ -87,14 +87,6 @@ impl Router {
         let (xdp_mode, reason) = self.choose_xdp_mode(attached);
         attached.attachment = Attachment::AfXdp(xdp_mode);
         attached.reason = Some(reason.to_owned());
-        if let Ok(all) = sys::channels(interface)
-            && all.rx > channels.rx
-        {
-            let (used, all) = (channels.rx, all.rx);
-            attached.reason = Some(format!(
-                "the workers are limited to {used} of its {all} queues"
-            ));
-        }
         let links = if underlay && self.options.zero_copy && mode.is_none() {
             self.workers.bind_zero_copy_or_copy(attached)?
         } else {
@@ -105,8 +97,7 @@ impl Router {
         let mut sockets = links.iter().flat_map(|link| &link.queues);
         attached.zero_copy = sockets.all(|xsk| xsk.options().zero_copy);
         if underlay && !attached.zero_copy && links.iter().any(|it| lacks_private_umems(it)) {
-            attached.reason =
-                Some("its queues lose bursts for lack of locked memory (ulimit -l)".to_owned());
+            attached.add_reason("its queues lose bursts for lack of locked memory (ulimit -l)");
         }
         Ok(links)
     }
@@ -184,6 +175,22 @@ impl Router {
             .attach(program, name, ifindex, mode, self.busy_timeout)?;
         self.programs.remove_pin(ifindex, Some(XdpMode::Generic));
         attached.native_veth = mode == XdpMode::Native && sys::is_veth(&attached.interface);
+        self.record_queues(attached);
         Ok(())
+    }
+
+    /// Records the queues that an interface has with its XDP program, which may have added some.
+    fn record_queues(&self, attached: &mut AttachedInterface) {
+        if attached.pod.is_none() {
+            attached.watched = self.options.watched_settings(&attached.interface);
+        }
+        if let Ok(all) = sys::channels(&attached.interface)
+            && all.rx > attached.queues
+        {
+            let (used, all) = (attached.queues, all.rx);
+            attached.add_reason(&format!(
+                "the workers are limited to {used} of its {all} queues"
+            ));
+        }
     }
 }

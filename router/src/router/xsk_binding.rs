@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use viaduct_fib::InterfaceId;
 
+use super::nic::{WatchedSettings, usable_channels};
 use super::{AttachedInterface, Router, RouterOptions, STARTUP_BUSY_TIMEOUT, WorkerPool};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::SINGLE_BUFFER_MTU;
@@ -43,26 +44,18 @@ impl BindError {
 }
 
 impl Router {
-    /// Returns whether the interface `port` is attached to the datapath, and its sockets still
-    /// suit its number of queues and its MTU.
+    /// Returns whether an interface is attached to the datapath, and its sockets still suit its
+    /// queues and its MTU.
     pub fn queues_unchanged(&self, interface: InterfaceId) -> bool {
-        let attached = self.attached(interface);
-        attached.is_some_and(|it| match sys::channels(&it.interface) {
-            _ if !it.has_sockets() => true,
-            _ if it
-                .bound_with_jumbo_mtu
-                .is_some_and(|was| was != has_jumbo_mtu(&it.interface)) =>
-            {
-                false
-            }
-            Ok(now) => {
-                (
-                    now.rx.min(self.options.queue_limit(it.pod.is_none())),
-                    now.tx,
-                ) == (it.queues, it.tx_queues)
-            }
-            // The interface is gone or does not report its queues. Neither is a queue change.
-            Err(_) => true,
+        self.attached(interface).is_some_and(|it| {
+            let name = &it.interface;
+            // An interface that is gone has no settings, which is not a change of its queues.
+            let has_same_settings = it.watched.is_none_or(|was| {
+                let now = self.options.watched_settings(name);
+                now.is_none_or(|now| now == was)
+            });
+            let was_jumbo = it.bound_with_jumbo_mtu;
+            has_same_settings && was_jumbo.is_none_or(|was| was == has_jumbo_mtu(name))
         })
     }
 }
@@ -75,6 +68,13 @@ impl RouterOptions {
         }
     }
 
+    /// Reads the underlay's settings, as far as they matter under these options.
+    pub(super) fn watched_settings(&self, interface: &str) -> Option<WatchedSettings> {
+        let mut channels = sys::channels(interface).ok()?;
+        channels.rx = channels.rx.min(self.queue_limit(true));
+        Some(WatchedSettings { channels })
+    }
+
     /// Returns the interface's TX queues, and the RX queues that the workers serve. The tc programs
     /// get the packets of further queues.
     pub(super) fn checked_channels(
@@ -83,13 +83,10 @@ impl RouterOptions {
         underlay: bool,
     ) -> Result<Channels, RouterError> {
         let doing = || format!("cannot bind to the queues of {interface}");
-        let Channels { rx, tx } =
-            sys::channels(interface).map_err(|e| RouterError::new(doing(), e.to_string()))?;
-        let limit = self.queue_limit(underlay);
-        Ok(Channels {
-            rx: rx.min(limit),
-            tx,
-        })
+        let mut channels =
+            usable_channels(interface).map_err(|e| RouterError::new(doing(), e.to_string()))?;
+        channels.rx = channels.rx.min(self.queue_limit(underlay));
+        Ok(channels)
     }
 }
 

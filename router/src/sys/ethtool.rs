@@ -79,6 +79,11 @@ pub(crate) fn is_veth(interface: &str) -> bool {
     driver(interface).is_some_and(|it| it == "veth")
 }
 
+/// Returns whether a device's driver is `virtio_net`.
+pub(crate) fn is_virtio(interface: &str) -> bool {
+    driver(interface).is_some_and(|it| it == "virtio_net")
+}
+
 /// Returns the name of a device's driver, like `ethtool -i`.
 fn driver(interface: &str) -> Option<String> {
     const ETHTOOL_GDRVINFO: u32 = 3;

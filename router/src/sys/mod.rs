@@ -9,6 +9,7 @@ mod interface;
 mod memory;
 mod mount;
 mod socket;
+mod sysfs;
 
 use std::io;
 
@@ -18,7 +19,7 @@ pub(crate) use self::clock::{coarse_now, minimize_timer_slack, now, short_sleep}
 pub use self::denied::denied_system_calls;
 pub(crate) use self::epoll::Sleeper;
 pub(crate) use self::ethtool::{
-    Channels, Offload, always_strips_vlan_tags, channels, is_veth, set_offload,
+    Channels, Offload, always_strips_vlan_tags, channels, is_veth, is_virtio, set_offload,
 };
 pub use self::ethtool::{DeviceDriverInfo, device_driver_info, disable_tx_vlan_offload};
 pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};
@@ -27,6 +28,7 @@ pub(crate) use self::memory::zeroed_on_demand;
 pub(crate) use self::mount::mount_detached;
 pub(crate) use self::socket::send_frame;
 pub use self::socket::{netns_cookie, receive_pressure, set_tcp_md5_key};
+pub(crate) use self::sysfs::DeviceDirectory;
 
 pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 {
