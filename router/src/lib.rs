@@ -78,9 +78,9 @@ pub use frame::Frame;
 pub use observer::{Observer, ObserverWaker, WallClock};
 pub use pins::{attached_program_ids, own_program_ids, remove_attachments};
 pub use router::{
-    AttachHook, AttachedInterface, Attachment, DatapathChoice, FallbackReason, PodAttachment,
-    RetiredCounters, Router, RouterOptions, UpcallVeths, WorkerHealth, WorkerLiveness, WorkerPool,
-    may_support_zero_copy, xdp_obstacle,
+    AttachHook, AttachedInterface, Attachment, DatapathChoice, FallbackReason, NicProperties,
+    PodAttachment, RetiredCounters, Router, RouterOptions, UpcallVeths, WorkerHealth,
+    WorkerLiveness, WorkerPool, may_support_zero_copy, xdp_obstacle,
 };
 pub use socket_lb::{
     SocketLb, SocketLbChanges, SocketLbOptions, find_redirect_rules, netns_cookie_of,

@@ -157,6 +157,7 @@ fn router(readers: &FibReaderFactory, macs: &[MacAddr]) -> Router {
         heartbeat_timeout: Duration::from_millis(500),
         xdp_mode: None,
         zero_copy: false,
+        nic: viaduct_router::NicProperties::default(),
         max_queues: None,
         fail_closed: false,
         pins: std::env::var_os(PINS).expect("run by another test").into(),

@@ -27,6 +27,7 @@ use viaduct_fib::{FibReaderFactory, FibUpdate, InterfaceId};
 pub use self::attached::{AttachHook, AttachedInterface, Attachment, PodAttachment};
 pub use self::datapath_choice::{DatapathChoice, FallbackReason};
 use self::interfaces::unused_programs;
+pub use self::nic::NicProperties;
 pub use self::options::RouterOptions;
 pub use self::stats::RetiredCounters;
 pub use self::upcall_setup::UpcallVeths;

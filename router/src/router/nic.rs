@@ -27,3 +27,14 @@ pub(super) fn usable_channels(interface: &str) -> io::Result<Channels> {
 pub(crate) struct WatchedSettings {
     pub(super) channels: Channels,
 }
+
+/// The properties of the underlay NIC that are fixed when the workers start.
+#[derive(Clone, Debug, Default)]
+pub struct NicProperties {}
+
+impl NicProperties {
+    /// Reads them from an interface. Those that it lacks, or all if it is missing, stay unknown.
+    pub fn read(_interface: &str) -> Self {
+        Self {}
+    }
+}

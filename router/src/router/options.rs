@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::AttachHook;
+use super::nic::NicProperties;
 use crate::bpf::{MAX_WORKERS, XdpMode};
 use crate::error::RouterError;
 use crate::flow_cache::cache_bytes;
@@ -38,6 +39,8 @@ pub struct RouterOptions {
     pub xdp_mode: Option<XdpMode>,
     /// Whether to request zero-copy mode for the underlay's AF_XDP sockets.
     pub zero_copy: bool,
+    /// The underlay NIC, for which the workers' memory and CPUs are chosen.
+    pub nic: NicProperties,
     /// The maximum number of the underlay's RX queues that get an AF_XDP socket.
     pub max_queues: Option<u32>,
     /// Whether to drop a dead worker's packets instead of passing them to the kernel.

@@ -48,6 +48,7 @@ pub(crate) fn router_options(config: &Config) -> RouterOptions {
             XdpMode::Generic => Some(viaduct_router::XdpMode::Generic),
         },
         zero_copy: requests_zero_copy(config),
+        nic: viaduct_router::NicProperties::read(&config.underlay.interface),
         max_queues: config
             .underlay
             .queues

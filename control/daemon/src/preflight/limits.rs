@@ -148,6 +148,7 @@ mod tests {
             heartbeat_timeout: Duration::from_secs(1),
             xdp_mode: None,
             zero_copy: false,
+            nic: viaduct_router::NicProperties::default(),
             max_queues: None,
             fail_closed: false,
             pins: "/none".into(),
