@@ -13,6 +13,9 @@ use crate::common::{
     Transport, run_ok, socket_address, wait_for,
 };
 
+/// The descriptors of igb's RX rings. Two such rings need more frames than copy mode has.
+const IGB_RING: u64 = 4096;
+
 /// A pair of connected NICs. Must match `tests/vm/run.sh`.
 #[derive(Clone, Copy)]
 enum Nic {
@@ -42,6 +45,9 @@ fn install(nic: Nic, node: &Node) {
     run_ok(Command::new("ip").args(["link", "set", &name, "netns", &host.name, "name", "eth0"]));
     host.run(&format!("ip address add 192.0.2.{n}/24 dev eth0"));
     host.run(&format!("ip address add fd00:99::{n}/64 dev eth0 nodad"));
+    if matches!(nic, Nic::Igb) {
+        host.run(&format!("ethtool -G eth0 rx {IGB_RING}"));
+    }
     host.run("ip link set eth0 up");
     if matches!(nic, Nic::Igb) {
         // QEMU's igb cannot finish a checksum inside a tunnel.
@@ -128,6 +134,9 @@ fn igb_forwards_without_copies() {
     // The sockets of the second queue share the UMEM of the first.
     let device = pair.agents[0].status().underlay.device;
     assert_eq!(device.map(|it| it.queues), Some(2));
+    wait_for("frames for both of the NIC's rings", || {
+        pair.agents[0].interface("underlay").receive_frames > 2 * IGB_RING
+    });
 }
 
 #[test]
@@ -171,6 +180,9 @@ fn a_refusal_falls_back_to_copy_mode_with_its_reason() {
         status.contains("XDP native, 1 queue(s), copy mode"),
         "{status}"
     );
+    let device = pair.agents[0].status().underlay.device;
+    let reason = device.and_then(|it| it.reason).unwrap_or_default();
+    assert!(reason.contains("its driver refused zero-copy"), "{reason}");
     let (_, doctor) = pair.agents[0].command("doctor");
     assert!(doctor.contains("its driver refused zero-copy"), "{doctor}");
     assert_workers_forward(&pair, 1450);

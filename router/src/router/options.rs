@@ -10,11 +10,9 @@ use crate::error::RouterError;
 use crate::flow_cache::cache_bytes;
 use crate::frame::FRAME_SIZE;
 use crate::worker::PrivateUmem;
-use crate::xsk::{UNDERLAY_FRAMES, UPCALL_FRAMES};
-
-/// The bytes of kernel memory that each bound queue needs for every UMEM frame
-/// (`struct xdp_buff_xsk`, Linux `include/net/xsk_buff_pool.h`).
-const QUEUE_BYTES_PER_FRAME: u64 = 128;
+use crate::xsk::{
+    NicRings, QUEUE_BYTES_PER_FRAME, UNDERLAY_FRAMES, UPCALL_FRAMES, ZERO_COPY_FRAME_SIZE,
+};
 
 /// The configuration of a [`Router`](super::Router).
 #[derive(Debug, Clone)]
@@ -103,21 +101,28 @@ impl RouterOptions {
         self.max_pods + 2
     }
 
-    /// Returns the size of a UMEM frame in bytes. Some Intel drivers round a zero-copy buffer down
-    /// to whole kilobytes, so a 2 KiB frame less its headroom would not hold a 1,500-byte packet.
+    /// Returns the size of a UMEM frame in bytes.
     pub(super) const fn frame_size(&self) -> u32 {
         if self.zero_copy {
-            2 * FRAME_SIZE
+            ZERO_COPY_FRAME_SIZE
         } else {
             FRAME_SIZE
         }
     }
 
+    /// Returns the NIC's rings that get frames, if zero-copy mode is wanted and fits its budget.
+    fn zero_copy_rings(&self) -> Option<NicRings> {
+        let mut rings = self.nic.rings.filter(|_| self.zero_copy)?;
+        rings.queues = rings.queues.min(self.max_queues.unwrap_or(u32::MAX));
+        rings.sizes(self.workers).fits_budget().then_some(rings)
+    }
+
     /// Returns the number of frames in a worker's UMEM. Pods' sockets have their own UMEMs.
-    pub(super) const fn frames(&self) -> usize {
-        match self.underlay {
-            AttachHook::Tc => UPCALL_FRAMES,
-            AttachHook::Xdp => UNDERLAY_FRAMES,
+    pub(super) fn frames(&self) -> usize {
+        match (self.underlay, self.zero_copy_rings()) {
+            (AttachHook::Tc, _) => UPCALL_FRAMES,
+            (AttachHook::Xdp, None) => UNDERLAY_FRAMES,
+            (AttachHook::Xdp, Some(rings)) => rings.sizes(self.workers).umem_frames,
         }
     }
 
@@ -133,8 +138,9 @@ impl RouterOptions {
         let workers = self.workers as u64;
         let flows = cache_bytes(self.flow_cache) as u64;
         let own = workers.saturating_mul(self.frame_bytes().saturating_add(flows));
-        // One anchor socket per worker, and one underlay queue.
-        let queues = workers.saturating_add(1);
+        // One anchor socket per worker, and the underlay's queues.
+        let underlay = self.zero_copy_rings().map_or(1, |it| it.queues);
+        let queues = workers.saturating_add(underlay.into());
         let private = if self.af_xdp { pods } else { 0 };
         let each = u64::from(PrivateUmem::FRAMES) * (u64::from(FRAME_SIZE) + QUEUE_BYTES_PER_FRAME);
         let own = own.saturating_add(each.saturating_mul(private as u64));

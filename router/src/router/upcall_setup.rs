@@ -47,7 +47,7 @@ impl UpcallVeths {
         let veths = veths
             .map_err(|_| RouterError::new("cannot prepare the workers", "a thread panicked"))??;
         let interface = upcall_interface_id(options.interface_ids());
-        let depth = FillDepth::new(MAX_DEPTH, 1).fixed();
+        let depth = FillDepth::fixed(MAX_DEPTH);
         for (index, (veth, worker)) in (0u32..).zip(veths.into_iter().zip(workers.iter_mut())) {
             let NewUpcallVeth { pair, xsk, links } = veth;
             let fd = xsk.fd();

@@ -88,7 +88,7 @@ impl Router {
         attached.attachment = Attachment::AfXdp(xdp_mode);
         attached.reason = Some(reason.to_owned());
         let links = if underlay && self.options.zero_copy && mode.is_none() {
-            self.workers.bind_zero_copy_or_copy(attached)?
+            self.bind_zero_copy_or_copy(attached, channels)?
         } else {
             let mode = mode.unwrap_or(SocketMode::Copy);
             let links = self.workers.bind(endpoint, attached, mode);
@@ -96,6 +96,9 @@ impl Router {
         };
         let mut sockets = links.iter().flat_map(|link| &link.queues);
         attached.zero_copy = sockets.all(|xsk| xsk.options().zero_copy);
+        if let Some(why) = attached.not_zero_copy.clone() {
+            attached.add_reason(&why);
+        }
         if underlay && !attached.zero_copy && links.iter().any(|it| lacks_private_umems(it)) {
             attached.add_reason("its queues lose bursts for lack of locked memory (ulimit -l)");
         }

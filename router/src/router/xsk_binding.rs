@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use viaduct_fib::InterfaceId;
 
-use super::nic::{WatchedSettings, usable_channels};
+use super::nic::{WatchedSettings, ring_size, usable_channels};
 use super::{AttachedInterface, Router, RouterOptions, STARTUP_BUSY_TIMEOUT, WorkerPool};
 use crate::error::{RouterError, describe_os_error};
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::sys::{self, Channels};
 use crate::worker::{InterfaceQueues, PrivateUmem};
-use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk};
+use crate::xsk::{FillDepth, MAX_DEPTH, RingSizes, Umem, Xsk, ZeroCopySizes};
 
 /// The number of XSKMAP slots that are reserved for each pod, and for the underlay. The kernel
 /// creates no device with more queues than the latter.
@@ -28,7 +28,7 @@ pub(super) const UNDERLAY_RING: u32 = 2048;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SocketMode {
     Copy,
-    ZeroCopy,
+    ZeroCopy(ZeroCopySizes),
 }
 
 /// The queue that could not be bound, and the kernel's error.
@@ -72,7 +72,10 @@ impl RouterOptions {
     pub(super) fn watched_settings(&self, interface: &str) -> Option<WatchedSettings> {
         let mut channels = sys::channels(interface).ok()?;
         channels.rx = channels.rx.min(self.queue_limit(true));
-        Some(WatchedSettings { channels })
+        Some(WatchedSettings {
+            channels,
+            ring_size: self.zero_copy.then(|| ring_size(interface)),
+        })
     }
 
     /// Returns the interface's TX queues, and the RX queues that the workers serve. The tc programs
@@ -105,7 +108,7 @@ impl WorkerPool {
         let (most_shared, most_senders) = match mode {
             _ if !underlay => (0, usize::MAX),
             SocketMode::Copy => (SHARED_QUEUES, SHARED_QUEUES),
-            SocketMode::ZeroCopy => (usize::MAX, usize::MAX),
+            SocketMode::ZeroCopy(_) => (usize::MAX, usize::MAX),
         };
         let mut links = Vec::new();
         for (index, worker) in self.iter().enumerate() {
@@ -117,11 +120,10 @@ impl WorkerPool {
                 receive: MAX_DEPTH,
                 transmit: UNDERLAY_RING,
             };
-            if mode == SocketMode::ZeroCopy {
-                // The host's own traffic arrives in these frames too. A small RX ring leaves the
-                // NIC half of them if the worker hangs.
-                depth = depth.fixed();
-                sizes.receive = 1 << (depth.guaranteed() / 2).max(1).ilog2();
+            if let SocketMode::ZeroCopy(it) = mode {
+                depth = FillDepth::fixed(it.queue_frames);
+                sizes.fill_and_completion = it.queue_frames.next_power_of_two().max(MAX_DEPTH);
+                sizes.receive = it.socket_ring;
             }
             // A socket on an RX-only queue cannot transmit.
             let senders = own.clone().filter(|it| *it < attached.tx_queues);
@@ -177,8 +179,8 @@ fn bind_one(
     mode: SocketMode,
 ) -> io::Result<Xsk> {
     match (mode, first) {
-        (SocketMode::ZeroCopy, Some(first)) => first.bind_sibling(interface, queue, sizes),
-        (SocketMode::ZeroCopy, None) => Xsk::bind_zero_copy(umem, interface, queue, sizes),
+        (SocketMode::ZeroCopy(_), Some(first)) => first.bind_sibling(interface, queue, sizes),
+        (SocketMode::ZeroCopy(_), None) => Xsk::bind_zero_copy(umem, interface, queue, sizes),
         _ => Xsk::bind(umem, interface, queue, sizes),
     }
 }

@@ -4,18 +4,16 @@ use std::io;
 
 use viaduct_fib::InterfaceId;
 
-use super::WorkerPool;
+use super::Router;
 use super::attached::AttachedInterface;
+use super::nic::ring_size;
 use super::xsk_binding::{SocketMode, has_jumbo_mtu};
 use crate::error::RouterError;
 use crate::frame::SINGLE_BUFFER_MTU;
 use crate::netlink::generic;
-use crate::sys::{self};
+use crate::sys::{self, Channels};
 use crate::worker::InterfaceQueues;
-use crate::xsk::{FillDepth, MAX_DEPTH};
-
-/// The fewest frames for a zero-copy queue. Drivers take frames from the fill ring in bulk.
-const MIN_QUEUE_FRAMES: u32 = 256;
+use crate::xsk::{NicRings, ZERO_COPY_BUDGET};
 
 // From Linux `include/uapi/linux/netdev.h`.
 const NETDEV_CMD_DEV_GET: u8 = 1;
@@ -40,31 +38,35 @@ fn xdp_features(interface: &str) -> io::Result<u64> {
     generic::query(request, NETDEV_A_DEV_XDP_FEATURES).map(u64::from_ne_bytes)
 }
 
-impl WorkerPool {
+impl Router {
     /// Binds the underlay's sockets in zero-copy mode if the driver grants it for every queue, and
     /// otherwise in copy mode. Records the reason for copy mode in `attached`.
     pub(super) fn bind_zero_copy_or_copy(
         &self,
         attached: &mut AttachedInterface,
+        channels: Channels,
     ) -> Result<Vec<Box<InterfaceQueues>>, RouterError> {
         let jumbo = has_jumbo_mtu(&attached.interface);
         attached.bound_with_jumbo_mtu = Some(jumbo);
         let wanted = attached.clone();
         let interface = &wanted.interface;
-        let bind = |mode| self.bind(InterfaceId::UNDERLAY, &wanted, mode);
-        let queues = (wanted.queues as usize).div_ceil(self.len());
-        let frames = FillDepth::new(MAX_DEPTH, queues).guaranteed();
+        let bind = |mode| self.workers.bind(InterfaceId::UNDERLAY, &wanted, mode);
+        let workers = self.workers.len();
+        let rings = NicRings {
+            queues: channels.rx,
+            descriptors: ring_size(interface),
+        };
+        let sizes = rings.sizes(workers);
         attached.not_zero_copy = Some(if jumbo {
             // If the RX ring fills up within a multi-buffer packet, `xsk_rcv_zc` (net/xdp/xsk.c)
             // leaves the packet unterminated, and reuses a frame that it has already delivered.
-            format!("its MTU is above {SINGLE_BUFFER_MTU}")
-        } else if frames < MIN_QUEUE_FRAMES {
-            format!(
-                "a worker has too few frames for {queues} zero-copy queues; raise workers.count, \
-                 or reduce the queues (ethtool -L {interface})"
-            )
+            format!("zero-copy needs an MTU of at most {SINGLE_BUFFER_MTU}")
+        } else if !sizes.fits_budget() {
+            describe_excess(interface, rings, channels.are_combined, workers)
+        } else if sizes.umem_frames > self.options.frames() {
+            "zero-copy needs more frames for its current queues: restart the agent".to_owned()
         } else {
-            match bind(SocketMode::ZeroCopy) {
+            match bind(SocketMode::ZeroCopy(sizes)) {
                 Ok(links) => return Ok(links),
                 Err(e) => match e.1.raw_os_error() {
                     // The attachment is retried. Copy mode would outlast the cause.
@@ -77,5 +79,58 @@ impl WorkerPool {
             }
         });
         bind(SocketMode::Copy).map_err(|e| e.describe(interface))
+    }
+}
+
+/// Describes rings that exceed the budget, with the commands that would make them fit. The kernel
+/// removes no queue that has a socket, so the agent must stop first.
+fn describe_excess(interface: &str, rings: NicRings, are_combined: bool, workers: usize) -> String {
+    let NicRings {
+        queues,
+        descriptors,
+    } = rings.shrunk_to_fit(workers);
+    let mut commands = Vec::new();
+    if queues < rings.queues {
+        commands.push(if are_combined {
+            format!("ethtool -L {interface} combined {queues}")
+        } else {
+            format!("ethtool -L {interface} rx {queues} tx {queues}")
+        });
+    }
+    if descriptors < rings.descriptors {
+        commands.push(format!("ethtool -G {interface} rx {descriptors}"));
+    }
+    format!(
+        "zero-copy needs {} MiB per worker, and its budget is {}: stop the agent and run `{}`",
+        rings.sizes(workers).bytes.div_ceil(1 << 20),
+        ZERO_COPY_BUDGET >> 20,
+        commands.join(" && ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_excess_names_the_commands_that_remove_it() {
+        for (queues, descriptors, are_combined, commands) in [
+            (64, 2048, true, "-L eth0 combined 30"),
+            (64, 2048, false, "-L eth0 rx 30 tx 30"),
+            (2, 65_536, true, "-G eth0 rx 32768"),
+            (
+                4,
+                65_536,
+                true,
+                "-L eth0 combined 2 && ethtool -G eth0 rx 32768",
+            ),
+        ] {
+            let rings = NicRings {
+                queues,
+                descriptors,
+            };
+            let text = describe_excess("eth0", rings, are_combined, 2);
+            assert!(text.ends_with(&format!("`ethtool {commands}`")), "{text}");
+        }
     }
 }

@@ -25,6 +25,8 @@ unsafe fn ethtool<T>(interface: &str, mut command: T) -> io::Result<T> {
 pub(crate) struct Channels {
     pub(crate) rx: u32,
     pub(crate) tx: u32,
+    /// Whether the driver counts them as combined channels.
+    pub(crate) are_combined: bool,
 }
 
 /// Returns a device's current queue counts, like `ethtool -l`.
@@ -50,11 +52,25 @@ pub(crate) fn channels(interface: &str) -> io::Result<Channels> {
         Ok(channels) => Ok(Channels {
             rx: (channels.rx + channels.combined).max(1),
             tx: (channels.tx + channels.combined).max(1),
+            are_combined: channels.combined > 0,
         }),
         // A device without channels has one queue.
-        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Channels { rx: 1, tx: 1 }),
+        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Channels {
+            rx: 1,
+            tx: 1,
+            are_combined: false,
+        }),
         Err(e) => Err(e),
     }
+}
+
+/// Returns the number of descriptors in each RX ring, like `ethtool -g`, if the driver reports it.
+pub(crate) fn rx_ring_size(interface: &str) -> Option<u32> {
+    const ETHTOOL_GRINGPARAM: u32 = 0x10;
+    // SAFETY: `struct ethtool_ringparam` is the command, four maximums and four current sizes.
+    let rings = unsafe { ethtool(interface, [ETHTOOL_GRINGPARAM, 0, 0, 0, 0, 0, 0, 0, 0]) };
+    let [.., rx, _mini, _jumbo, _tx] = rings.ok()?;
+    (rx > 0).then_some(rx)
 }
 
 /// The driver name and queue count of a network device.

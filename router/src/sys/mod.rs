@@ -19,7 +19,8 @@ pub(crate) use self::clock::{coarse_now, minimize_timer_slack, now, short_sleep}
 pub use self::denied::denied_system_calls;
 pub(crate) use self::epoll::Sleeper;
 pub(crate) use self::ethtool::{
-    Channels, Offload, always_strips_vlan_tags, channels, is_veth, is_virtio, set_offload,
+    Channels, Offload, always_strips_vlan_tags, channels, is_veth, is_virtio, rx_ring_size,
+    set_offload,
 };
 pub use self::ethtool::{DeviceDriverInfo, device_driver_info, disable_tx_vlan_offload};
 pub(crate) use self::interface::{interface_request, mtu, set_address, set_up};

@@ -13,7 +13,7 @@
 //! - Under fast, steady traffic, a queue uses few frames so that they stay in the CPU cache. It
 //!   regains its full share once it is idle.
 
-/// Maximum number of frames in one queue, which is the size of its fill ring.
+/// Maximum number of frames in one copy-mode queue, which is the size of its fill ring.
 pub const MAX_DEPTH: u32 = 2048;
 /// Number of UMEM frames that are reserved for transmitting packets, and so kept out of fill rings.
 pub const TX_RESERVE: usize = 2048;
@@ -156,13 +156,15 @@ impl FillDepth {
         }
     }
 
-    /// Makes the queue keep its guaranteed share at all times, and borrow nothing. The tc programs
-    /// rely on that for the upcall veth, and a zero-copy driver for the NIC's ring.
+    /// Creates the controller of a queue that always has `frames` frames, and borrows nothing. The
+    /// tc programs rely on that for the upcall veth, and a zero-copy driver for the NIC's ring.
     #[must_use]
-    pub const fn fixed(self) -> Self {
+    pub fn fixed(frames: u32) -> Self {
         Self {
+            guaranteed: frames,
+            target: frames,
             fixed: true,
-            ..self
+            ..Self::new(frames, 1)
         }
     }
 
@@ -328,6 +330,17 @@ mod tests {
             let receiving = self.filled + self.waiting;
             self.depth.record_refill(self.filled, receiving, loans);
         }
+    }
+
+    #[test]
+    fn a_fixed_queue_may_exceed_the_usual_depth_without_a_loan() {
+        let (mut queue, mut loans) = (SimulatedQueue::new(), LoanBudget::new());
+        queue.depth = FillDepth::fixed(2 * MAX_DEPTH);
+        for turn in 1..1_000 {
+            queue.turn(turn * TURN, 64, 64, &mut loans);
+            assert_eq!(queue.filled, 2 * MAX_DEPTH);
+        }
+        assert_eq!(loans, LoanBudget::new());
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod arena;
 mod bind;
+mod budget;
 mod fill_depth;
 mod ring;
 mod transmit;
@@ -19,6 +20,9 @@ pub(crate) use self::arena::PACKET_OFFSET;
 pub use self::arena::{FrameArena, FrameId, UmemPacket};
 pub(crate) use self::bind::has_multi_buffer;
 use self::bind::{BoundXsk, UmemSource};
+pub(crate) use self::budget::{
+    NicRings, QUEUE_BYTES_PER_FRAME, ZERO_COPY_BUDGET, ZERO_COPY_FRAME_SIZE, ZeroCopySizes,
+};
 pub use self::fill_depth::{
     FillDepth, LoanBudget, MAX_DEPTH, QueueSnapshot, TX_RESERVE, UNDERLAY_FRAMES, UPCALL_FRAMES,
 };
@@ -284,7 +288,7 @@ impl Xsk {
         self.fill.queued()
     }
 
-    /// Adds a frame to the fill ring. The ring must have room, which [`MAX_DEPTH`] guarantees.
+    /// Adds a frame to the fill ring. The ring must have room for the queue's [`FillDepth`].
     #[inline]
     #[expect(
         clippy::needless_pass_by_value,

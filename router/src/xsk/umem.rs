@@ -9,13 +9,9 @@
 //!
 //! In zero-copy mode the NIC writes directly to the frames, so:
 //!
-//! - Frames are 4 KiB instead of 2 KiB, because igb and igc round a buffer down to whole kilobytes.
-//!   Each pod gets half as many frames.
-//! - A queue's RX ring holds at most half of the queue's frames. If a worker hangs, the NIC keeps
-//!   the other half for the host's own traffic.
+//! - Frames are 4 KiB instead of 2 KiB, and their number follows the NIC's rings (`budget.rs`).
 //! - A closed socket's frames are reused only after a new socket binds to the queue. That proves
 //!   the driver has released them.
-//! - A worker can serve up to 8 zero-copy queues, or fewer if `workers.max_pods` is above 128.
 //! - Without `CAP_IPC_LOCK`, the workers' buffers count twice against the locked memory limit.
 
 use std::ffi::CString;
