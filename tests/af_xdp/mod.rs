@@ -11,6 +11,7 @@ mod generic_xdp;
 mod handover;
 mod known_flows;
 mod mode;
+mod nic_options;
 mod parts;
 mod queues;
 mod reinjection;

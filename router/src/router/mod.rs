@@ -9,6 +9,7 @@ mod mode_change;
 mod nat_tracking;
 mod native;
 mod nic;
+mod numa;
 mod options;
 mod probe;
 mod stats;

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::numa::parse_cpu_list;
 use crate::sys::{self, Channels, DeviceDirectory};
 use crate::xsk::NicRings;
 
@@ -28,6 +29,14 @@ pub(super) fn ring_size(interface: &str) -> u32 {
     sys::rx_ring_size(interface).unwrap_or(ASSUMED_RING)
 }
 
+/// Returns whether busy polling can replace a NIC's interrupts. The kernel masks them between two
+/// polls only if both of these attributes are set (Documentation/networking/napi.rst).
+pub(super) fn defers_interrupts(interface: &str) -> bool {
+    let directory = DeviceDirectory::of(interface);
+    let is_set = |name| directory.read(name).is_some_and(|it| it.trim() != "0");
+    is_set("napi_defer_hard_irqs") && is_set("gro_flush_timeout")
+}
+
 /// The settings of the underlay whose change needs new sockets.
 ///
 /// A driver may change them when an XDP program attaches. They are therefore recorded after the
@@ -43,6 +52,8 @@ pub(crate) struct WatchedSettings {
 #[derive(Clone, Debug, Default)]
 pub struct NicProperties {
     pub(super) rings: Option<NicRings>,
+    /// The CPUs of the NIC's NUMA node.
+    pub(super) local_cpus: Vec<usize>,
 }
 
 impl NicProperties {
@@ -52,6 +63,13 @@ impl NicProperties {
             queues: it.rx,
             descriptors: ring_size(interface),
         });
-        Self { rings }
+        let directory = DeviceDirectory::of(interface);
+        // A virtio device is a child of its PCI device.
+        let lists = ["device/local_cpulist", "device/../local_cpulist"];
+        let list = lists.into_iter().find_map(|it| directory.read(it));
+        Self {
+            rings,
+            local_cpus: parse_cpu_list(&list.unwrap_or_default()),
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::AttachHook;
 use super::nic::NicProperties;
+use super::numa::choose_cpus;
 use crate::bpf::{MAX_WORKERS, XdpMode};
 use crate::error::RouterError;
 use crate::flow_cache::cache_bytes;
@@ -89,10 +90,9 @@ impl RouterOptions {
     /// Fills in the choices that are left to the datapath.
     pub(super) fn resolve(&mut self) {
         if self.af_xdp && self.cpus.is_none() {
-            // The first CPUs tend to get the host's own work.
             let allowed = core_affinity::get_core_ids().unwrap_or_default();
-            let last = allowed.iter().rev().cycle().take(self.workers);
-            self.cpus = Some(last.map(|it| it.id).collect());
+            let allowed: Vec<_> = allowed.iter().map(|it| it.id).collect();
+            self.cpus = Some(choose_cpus(&allowed, &self.nic.local_cpus, self.workers));
         }
     }
 

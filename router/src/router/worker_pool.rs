@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam::queue::ArrayQueue;
 use viaduct_fib::{FibReaderFactory, InterfaceId};
 
+use super::numa::{NodeVisit, NumaNodes};
 use super::workers::{INBOX_CAPACITY, REPLY_TIMEOUT, WorkerHandle, WorkerHealth};
 use super::{AttachedInterface, RouterOptions};
 use crate::bpf::BpfDatapath;
@@ -32,6 +33,9 @@ pub struct WorkerPool {
     /// worker.
     mailboxes: Arc<[Mailbox]>,
     tun: Arc<Tun>,
+    /// The CPU of each worker, if they are pinned.
+    cpus: Vec<usize>,
+    nodes: NumaNodes,
     heartbeat_timeout: Duration,
 }
 
@@ -45,6 +49,8 @@ impl WorkerPool {
             workers: Vec::new(),
             mailboxes,
             tun: Arc::new(tun),
+            cpus: options.cpus.clone().unwrap_or_default(),
+            nodes: NumaNodes::read(),
             heartbeat_timeout: options.heartbeat_timeout,
         })
     }
@@ -74,6 +80,7 @@ impl WorkerPool {
         programs: &BpfDatapath,
         readers: &FibReaderFactory,
     ) -> io::Result<WorkerHandle> {
+        let _visit = self.visit_node(index);
         let ports = options.interface_ids();
         let frames = u32::try_from(options.frames()).map_err(io::Error::other)?;
         let (area, frames) = FrameArena::new(frames, options.frame_size())?;
@@ -117,9 +124,12 @@ impl WorkerPool {
             batch_delay: options.batch_delay,
             heartbeat_timeout: options.heartbeat_timeout,
         };
-        let cpus = options.cpus.as_ref();
-        let cpu = cpus.and_then(|cpus| cpus.get(index)).copied();
-        WorkerHandle::start(worker, umem, cpu)
+        WorkerHandle::start(worker, umem, self.cpus.get(index).copied())
+    }
+
+    /// Makes the calling thread allocate on a pinned worker's NUMA node, while the result lives.
+    pub(super) fn visit_node(&self, worker: usize) -> Option<NodeVisit> {
+        self.nodes.visit(*self.cpus.get(worker)?)
     }
 
     pub(super) fn stop(&mut self) {

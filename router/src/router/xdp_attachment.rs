@@ -4,6 +4,7 @@ use viaduct_fib::InterfaceId;
 
 use super::Router;
 use super::attached::{AttachedInterface, Attachment};
+use super::nic::defers_interrupts;
 use super::xsk_binding::{SocketMode, lacks_private_umems};
 use crate::bpf::XdpMode;
 use crate::bpf::attach::AttachPoint;
@@ -87,7 +88,7 @@ impl Router {
         let (xdp_mode, reason) = self.choose_xdp_mode(attached);
         attached.attachment = Attachment::AfXdp(xdp_mode);
         attached.reason = Some(reason.to_owned());
-        let links = if underlay && self.options.zero_copy && mode.is_none() {
+        let mut links = if underlay && self.options.zero_copy && mode.is_none() {
             self.bind_zero_copy_or_copy(attached, channels)?
         } else {
             let mode = mode.unwrap_or(SocketMode::Copy);
@@ -102,7 +103,39 @@ impl Router {
         if underlay && !attached.zero_copy && links.iter().any(|it| lacks_private_umems(it)) {
             attached.add_reason("its queues lose bursts for lack of locked memory (ulimit -l)");
         }
+        if underlay {
+            self.tune_sockets(attached, &mut links);
+        }
         Ok(links)
+    }
+
+    /// Sets the options of the underlay's sockets. They work without them, but more slowly.
+    fn tune_sockets(&self, attached: &mut AttachedInterface, links: &mut [Box<InterfaceQueues>]) {
+        let interface = &attached.interface;
+        // A veth has no TX ring that pushes back, so only the send buffer protects its peer.
+        let needs_buffer = !attached.zero_copy && !sys::is_veth(interface);
+        // Busy polling suppresses the wake-up of virtio_net's separate NAPI instance for TX.
+        let would_stall = attached.zero_copy && sys::is_virtio(interface);
+        let polls = !self.options.adaptive
+            && attached.attachment == Attachment::AfXdp(XdpMode::Native)
+            && !would_stall
+            && defers_interrupts(interface);
+        let mut sockets = links.iter_mut().flat_map(|it| &mut it.queues);
+        let tuned = sockets.try_for_each(|xsk| {
+            if needs_buffer {
+                xsk.raise_send_buffer()?;
+            }
+            if polls {
+                xsk.enable_busy_polling()?;
+            }
+            std::io::Result::Ok(())
+        });
+        match tuned {
+            Err(e) => attached.add_reason(&format!("the kernel refused a socket option: {e}")),
+            // The kernel polls nothing if the driver reports no NAPI ID for the queue.
+            Ok(()) if polls => attached.add_reason("busy polling is requested"),
+            Ok(()) => {}
+        }
     }
 
     fn attach_xsk(

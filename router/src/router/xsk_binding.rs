@@ -113,6 +113,7 @@ impl WorkerPool {
         let mut links = Vec::new();
         for (index, worker) in self.iter().enumerate() {
             let own = attached.queues_of(index, self.len());
+            let _visit = own.clone().next().and_then(|_| self.visit_node(index));
             let shared = own.clone().count().min(most_shared);
             let mut depth = FillDepth::new(MAX_DEPTH, shared);
             let mut sizes = RingSizes {

@@ -27,6 +27,11 @@ impl DeviceDirectory {
         }
     }
 
+    /// Reads an attribute, by its path in this directory.
+    pub(crate) fn read(&self, attribute: &str) -> Option<String> {
+        fs::read_to_string(self.path.join(attribute)).ok()
+    }
+
     /// Returns the number of TX queues that the network stack may use (`real_num_tx_queues`).
     pub(crate) fn tx_queues(&self) -> Option<u32> {
         let entries = fs::read_dir(self.path.join("queues")).ok()?.flatten();

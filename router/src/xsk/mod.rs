@@ -10,6 +10,7 @@ mod budget;
 mod fill_depth;
 mod ring;
 mod transmit;
+mod tuning;
 mod umem;
 
 use std::io;
@@ -56,6 +57,8 @@ pub(crate) struct XskOptions {
     pub zero_copy: bool,
     /// Whether a packet may span several descriptors.
     pub multi_buffer: bool,
+    /// Whether the socket's reader runs the driver's NAPI poll, in place of interrupts.
+    pub busy_poll: bool,
 }
 
 /// The number of entries in each of a socket's rings. All must be powers of two.
@@ -166,6 +169,7 @@ impl Xsk {
             options: XskOptions {
                 zero_copy: options.flags & libc::XDP_OPTIONS_ZEROCOPY != 0,
                 multi_buffer,
+                busy_poll: false,
             },
             in_flight: 0,
             round_end: 0,
@@ -227,6 +231,13 @@ impl Xsk {
     /// Returns whether the RX ring has a packet.
     #[inline]
     pub(crate) fn has_received(&mut self) -> bool {
+        self.rx.has_more() || (self.options.busy_poll && self.poll_driver())
+    }
+
+    /// Runs the driver's NAPI poll, and returns whether the RX ring then has a packet.
+    #[inline(never)]
+    fn poll_driver(&mut self) -> bool {
+        self.call_driver();
         self.rx.has_more()
     }
 
@@ -311,9 +322,14 @@ impl Xsk {
     #[inline]
     pub(crate) fn wake_receiver(&mut self) {
         if self.options.zero_copy && self.fill.needs_wakeup() && self.fill.queued() > 0 {
-            // SAFETY: recv(2) without a buffer only kicks the driver.
-            unsafe { libc::recv(self.fd, ptr::null_mut(), 0, libc::MSG_DONTWAIT) };
+            self.call_driver();
         }
+    }
+
+    /// Schedules the driver's NAPI poll, or with busy polling runs it.
+    fn call_driver(&self) {
+        // SAFETY: recv(2) without a buffer only kicks the driver.
+        unsafe { libc::recv(self.fd, ptr::null_mut(), 0, libc::MSG_DONTWAIT) };
     }
 }
 
@@ -349,10 +365,14 @@ fn get_option<T>(fd: RawFd, name: libc::c_int) -> io::Result<T> {
 }
 
 fn set_option<T>(fd: RawFd, name: libc::c_int, value: &T) -> io::Result<()> {
+    set_option_at(fd, libc::SOL_XDP, name, value)
+}
+
+fn set_option_at<T>(fd: RawFd, level: libc::c_int, name: libc::c_int, value: &T) -> io::Result<()> {
     let length = libc::socklen_t::try_from(size_of::<T>()).map_err(io::Error::other)?;
     let value = ptr::from_ref(value);
     // SAFETY: setsockopt(2) reads `length` bytes, which is the size of `value`.
-    let result = unsafe { libc::setsockopt(fd, libc::SOL_XDP, name, value.cast(), length) };
+    let result = unsafe { libc::setsockopt(fd, level, name, value.cast(), length) };
     if result == 0 {
         Ok(())
     } else {
