@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, CLUSTER, Node, TestAgent, Testbed, local_api_config, pod_prefixes, vtep_mac,
-    wait_for,
+    AgentSetup, CLUSTER, Node, ObjectSource, TestAgent, Testbed, local_api_config, pod_prefixes,
+    vtep_mac, wait_for,
 };
 
 const KEYS: &str = "policies = true\nservices = true\nexternal_ips = true\n";
@@ -157,29 +157,32 @@ fn a_node_that_joins_refuses_what_the_others_refuse() {
     }
 }
 
+fn write_manifests(bed: &Testbed, is_edited: bool) {
+    let objects = objects(is_edited);
+    let kinds = objects.as_object().expect("kinds").values();
+    let all = kinds.flat_map(|it| it.as_array().expect("a list"));
+    let all: Vec<_> = all.map(Value::to_string).collect();
+    bed.manifest("all.yaml", &all.join("\n---\n"));
+}
+
 #[test]
 fn refusals_of_manifests_survive_a_reboot() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);
-    let write = |is_edited| {
-        let objects = objects(is_edited);
-        let kinds = objects.as_object().expect("kinds").values();
-        let all = kinds.flat_map(|it| it.as_array().expect("a list"));
-        let all: Vec<_> = all.map(Value::to_string).collect();
-        bed.manifest("all.yaml", &all.join("\n---\n"));
-    };
+    let write = |is_edited| write_manifests(&bed, is_edited);
     write(false);
-    // Gossip's state directory is not the runtime directory.
-    let (gossip, manifests) = (bed.gossip(1, CLUSTER), bed.manifests());
-    let more = format!(
-        "{gossip}[kubernetes]\nmanifests = '{}'\n{KEYS}",
-        manifests.display()
-    );
-    let mut agent = start(&bed, &node, &more);
+    let mut agent = start_with_manifests(&bed, &node);
     await_refused(&agent, &[]);
     write(true);
     await_refused(&agent, &EDITED);
 
+    power_off(&mut agent);
+    agent.start();
+    await_refused(&agent, &EDITED);
+}
+
+/// Kills the agent, and removes the files that a reboot removes.
+fn power_off(agent: &mut TestAgent) {
     agent.kill();
     let prefix = format!("{}.", agent.name);
     for entry in fs::read_dir(&agent.directory).expect("the runtime directory") {
@@ -193,6 +196,176 @@ fn refusals_of_manifests_survive_a_reboot() {
             removed.expect("removed");
         }
     }
+}
+
+/// Waits until the agent has the Service at the ClusterIP `marker`. Returns the Services that it
+/// serves at the contested IP.
+fn served(agent: &TestAgent, marker: &str) -> Vec<String> {
+    let at = |ip: &str| {
+        let all = agent.services().frontends.into_iter();
+        let all = all.filter(|it| it.address == format!("{ip}:80"));
+        all.map(|it| it.service).collect::<Vec<_>>()
+    };
+    wait_for("the Services", || !at(marker).is_empty());
+    at(CONTESTED)
+}
+
+#[test]
+fn a_namespace_gains_nothing_by_overflowing_the_refusals() {
+    let mut bed = Testbed::new();
+    let [first, late] = [1, 2].map(|n| bed.node(n, 1));
+    let mut api = (first.namespace).api_server_at("192.0.2.1", &node_object(&bed, 1));
+    let service = |namespace: &str, name: &str, year: u16, ips: &[String]| {
+        let mut metadata = metadata(name, year);
+        metadata["namespace"] = namespace.into();
+        let cluster_ip = format!("10.96.0.{}", year % 100);
+        let spec =
+            json!({ "clusterIP": cluster_ip, "ports": [{ "port": 80 }], "externalIPs": ips });
+        json!({ "services": [{ "metadata": metadata, "spec": spec }] })
+    };
+    let contested = [CONTESTED.to_owned()];
+    api.apply(&service("tenant", "old", 2001, &[]));
+    api.apply(&service("shop", "holder", 2002, &contested));
+    let more = api_config(&bed) + KEYS;
+    let witness = start(&bed, &first, &more);
+    assert_eq!(served(&witness, "10.96.0.2"), ["shop/holder"]);
+
+    let many = (0..510).map(|n| format!("198.18.{}.{}", n / 200, n % 200 + 1));
+    let many: Vec<_> = many.collect();
+    api.apply(&service("tenant", "old", 2001, &contested));
+    api.apply(&service("tenant", "a", 2003, &many));
+    api.apply(&service("tenant", "b", 2004, &many));
+    wait_for("a full list without the refusal", || {
+        let list = annotation(&first, &bed.node_name(1), "viaduct/refusals");
+        let list = list.as_str().unwrap_or_default();
+        list.lines().count() > 500 && !list.contains("tenant/old")
+    });
+    api.apply(&node_object(&bed, 2));
+    let joined = start(&bed, &late, &more);
+    wait_for("the second node's list", || {
+        !annotation(&first, &bed.node_name(2), "viaduct/refusals").is_null()
+    });
+    for agent in [&witness, &joined] {
+        assert_eq!(served(agent, "10.96.0.4"), ["shop/holder"]);
+    }
+}
+
+fn start_with_manifests(bed: &Testbed, node: &Node) -> TestAgent {
+    // Gossip's state directory is not the runtime directory.
+    let (gossip, manifests) = (bed.gossip(node.n, CLUSTER), bed.manifests());
+    let manifests = manifests.display();
+    let more = format!("{gossip}[kubernetes]\nmanifests = '{manifests}'\n{KEYS}");
+    start(bed, node, &more)
+}
+
+#[test]
+fn an_edit_of_manifests_during_a_reboot_takes_no_ip() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    write_manifests(&bed, false);
+    let mut agent = start_with_manifests(&bed, &node);
+    assert_eq!(served(&agent, "10.96.0.2"), ["shop/holder"]);
+    power_off(&mut agent);
+    write_manifests(&bed, true);
     agent.start();
-    await_refused(&agent, &EDITED);
+    assert_eq!(served(&agent, "10.96.0.2"), ["shop/holder"]);
+}
+
+#[test]
+fn a_node_that_missed_an_edit_of_manifests_serves_neither_claim() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    write_manifests(&bed, true);
+    let mut agent = start_with_manifests(&bed, &node);
+    for _ in 0..2 {
+        assert_eq!(served(&agent, "10.96.0.2"), [""; 0]);
+        wait_for("a problem with each Service", || {
+            agent.problems_text().matches("which had it first").count() == 2
+        });
+        agent.kill();
+        agent.start();
+    }
+    write_manifests(&bed, false);
+    await_refused(&agent, &[]);
+}
+
+#[test]
+fn an_upgrade_leaves_a_contested_ip_to_the_oldest_service() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    write_manifests(&bed, true);
+    let mut agent = start_with_manifests(&bed, &node);
+    agent.kill();
+    // Release 0.3.0 has no such file.
+    let file = format!("{}.refused-addresses", agent.name);
+    fs::remove_file(bed.state().join(file)).expect("removed");
+    for _ in 0..2 {
+        agent.start();
+        assert_eq!(served(&agent, "10.96.0.2"), ["shop/old"]);
+        agent.kill();
+    }
+}
+
+/// Returns the Node of node `n`, whose annotation has the VTEP MAC of node `mac`.
+fn annotated(bed: &Testbed, n: u8, mac: u8) -> Value {
+    let vtep = json!({ "addresses": [format!("192.0.2.{n}")], "vni": 1, "mac": vtep_mac(mac) });
+    let mut object = node_object(bed, n)["nodes"][0].take();
+    object["apiVersion"] = "v1".into();
+    object["kind"] = "Node".into();
+    object["metadata"]["annotations"] = json!({ "viaduct/vtep": vtep.to_string() });
+    object
+}
+
+#[test]
+fn an_older_nodes_annotation_takes_no_mac() {
+    for uses_api in [false, true] {
+        let mut bed = Testbed::new();
+        let [node, _older, _holder] = [1, 2, 3].map(|n| bed.node(n, 1));
+        let (mut source, mut agent) = ObjectSource::start(&bed, &node, uses_api, "");
+        let mut annotate = |n, mac| source.put(&bed, "nodes", &annotated(&bed, n, mac));
+        annotate(3, 3);
+        for is_down in [false, true] {
+            annotate(2, 2);
+            agent.await_routes(&[2, 3]);
+            if is_down {
+                agent.kill();
+            }
+            annotate(2, 3);
+            if is_down {
+                agent.start();
+            }
+            agent.await_routes(&[3]);
+            agent.kill();
+            agent.start();
+            agent.await_routes(&[3]);
+        }
+        // A released MAC goes to the other node.
+        annotate(3, 4);
+        agent.await_routes(&[2, 3]);
+    }
+}
+
+#[test]
+fn a_node_that_joins_leaves_a_mac_to_its_holder() {
+    let mut bed = Testbed::new();
+    let [first, _older, holder, late] = [1, 2, 3, 4].map(|n| bed.node(n, 1));
+    let mut api = (first.namespace).api_server_at("192.0.2.1", &node_object(&bed, 1));
+    api.apply(&json!({ "nodes": [annotated(&bed, 2, 2)] }));
+    api.apply(&node_object(&bed, 3));
+    let more = api_config(&bed);
+    let [witness, holder] = [&first, &holder].map(|it| start(&bed, it, &more));
+    witness.await_routes(&[2, 3]);
+    holder.await_routes(&[1, 2]);
+
+    api.apply(&json!({ "nodes": [annotated(&bed, 2, 3)] }));
+    witness.await_routes(&[3]);
+    let expected = format!("version 1\nNode {}\n", bed.node_name(2));
+    for n in [1, 3] {
+        wait_for("the witness's list", || {
+            annotation(&first, &bed.node_name(n), "viaduct/refusals") == expected
+        });
+    }
+    api.apply(&node_object(&bed, 4));
+    start(&bed, &late, &more).await_routes(&[1, 3]);
+    assert!(holder.status().ready);
 }

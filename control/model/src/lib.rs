@@ -89,4 +89,4 @@ pub use service::{
 pub use unsupported_policies::{UNSUPPORTED_KINDS, UnsupportedKind, UnsupportedPolicies};
 pub use viaduct_ir::Protocol;
 pub use vtep::{FLANNEL_ANNOTATION_PREFIX, VTEP_ANNOTATION, Vtep};
-pub use witnesses::{REFUSALS_ANNOTATION, address_refusal};
+pub use witnesses::{REFUSALS_ANNOTATION, address_refusal, has_unlisted_refusals};

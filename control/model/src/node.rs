@@ -27,6 +27,9 @@ pub struct Node {
     pub external_addresses: Vec<IpAddr>,
     /// The VTEP from the node's annotations, if any.
     pub vtep: Option<Vtep>,
+    /// Whether another Node had a MAC of `vtep` first. [`Admission`](crate::Admission) sets it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_copied_mac: bool,
     /// Whether the node has flannel's annotations.
     pub flannel: bool,
     /// Whether the `NetworkUnavailable` condition is `False`. `None` if the condition is absent.

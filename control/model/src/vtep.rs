@@ -253,7 +253,7 @@ fn parse_mac(text: &str) -> Result<[u8; 6], String> {
     mac.ok_or_else(|| format!("{text:?} is not a MAC address"))
 }
 
-fn format_mac(mac: [u8; 6]) -> String {
+pub(crate) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 

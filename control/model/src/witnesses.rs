@@ -4,6 +4,9 @@
 //! its author can write `managedFields`. The oldest ready nodes are therefore *witnesses*, which
 //! list their refusals in a Node annotation. All nodes follow the majority, so that one stale or
 //! misconfigured witness decides nothing.
+//!
+//! The annotation has a limited size. A witness *marks* each namespace whose refused addresses do
+//! not all fit, so that a namespace cannot hide one refusal behind others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,10 +21,19 @@ pub const REFUSALS_ANNOTATION: &str = "viaduct/refusals";
 const WITNESSES: usize = 3;
 /// A refusal has at most 350 bytes, and all annotations of a Node at most 256 KiB.
 const MAX_REFUSALS: usize = 500;
+/// A mark has at most 66 bytes.
+const MAX_MARKS: usize = 1_000;
+/// Ends a namespace's mark. On its own, it marks all namespaces.
+const MARK: &str = "/*";
 
 /// Returns the entry for a Service that has lost `address`, in a list of refusals.
 pub fn address_refusal(service: &ObjectName, address: IpAddr) -> String {
     format!("{service} {address}")
+}
+
+/// Returns whether the `witnessed` refusals may lack an address that `namespace` has lost.
+pub fn has_unlisted_refusals(witnessed: &BTreeSet<String>, namespace: &str) -> bool {
+    witnessed.contains(MARK) || witnessed.contains(&format!("{namespace}{MARK}"))
 }
 
 impl Cluster {
@@ -50,30 +62,45 @@ impl Cluster {
         }
         // A namespace's addresses come first, because only they are contested across namespaces.
         let addresses = (addresses.iter())
-            .map(|(name, ip)| (name.namespace.clone(), address_refusal(name, *ip)));
+            .map(|(name, ip)| (name.namespace.clone(), address_refusal(name, *ip), true));
         let objects = self.refused_policies().chain(self.refused_services());
-        let objects = objects.map(|it| (it.object.name.namespace.clone(), it.object.to_string()));
+        let objects = objects.map(|it| it.object);
+        let objects = objects.map(|it| (it.name.namespace.clone(), it.to_string(), false));
         // Namespaces take turns, so that none can displace the refusals of the others.
         let mut turns = BTreeMap::<_, usize>::new();
         let mut all = Vec::new();
-        for (namespace, refusal) in addresses.chain(objects) {
-            let turn = turns.entry(namespace).or_default();
-            all.push((*turn, refusal));
+        for (namespace, refusal, is_address) in addresses.chain(objects) {
+            let turn = turns.entry(namespace.clone()).or_default();
+            all.push((*turn, refusal, is_address.then_some(namespace)));
             *turn += 1;
         }
-        all.sort_by_key(|(turn, _)| *turn);
-        let all = all.into_iter().map(|(_, refusal)| refusal);
-        keys.iter().cloned().chain(all).take(MAX_REFUSALS).collect()
+        all.sort_by_key(|(turn, ..)| *turn);
+        let of_nodes = keys.iter().cloned().chain(self.refused_nodes());
+        let mut listed: BTreeSet<_> = of_nodes.take(MAX_REFUSALS).collect();
+        let mut marks = BTreeSet::new();
+        for (_, refusal, namespace) in all {
+            if listed.len() < MAX_REFUSALS {
+                listed.insert(refusal);
+            } else if let Some(namespace) = namespace {
+                marks.insert(format!("{namespace}{MARK}"));
+            }
+        }
+        if marks.len() > MAX_MARKS {
+            marks = [MARK.to_owned()].into();
+        }
+        listed.extend(marks);
+        listed
     }
 
-    /// Returns the refusals that most witnesses list.
+    /// Returns the refusals that most witnesses list, and the marks of any witness. One witness may
+    /// list a refusal for which another has only a mark.
     pub fn witnessed_refusals(&self) -> BTreeSet<String> {
         let witnesses = self.witnesses();
         let mut votes = BTreeMap::<_, usize>::new();
         for refusal in witnesses.iter().flat_map(|(_, it)| &it.refusals) {
             *votes.entry(refusal).or_default() += 1;
         }
-        votes.retain(|_, count| 2 * *count > witnesses.len());
+        votes.retain(|it, count| 2 * *count > witnesses.len() || it.ends_with(MARK));
         votes.into_keys().cloned().collect()
     }
 }

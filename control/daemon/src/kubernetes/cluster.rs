@@ -320,6 +320,7 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
         name: name.to_owned(),
         since: node.created,
         ready: node.ready,
+        has_copied_mac: node.has_copied_mac,
         prefixes: node.prefixes.clone(),
         addresses: node.addresses.clone(),
         external_addresses: node.external_addresses.clone(),

@@ -102,7 +102,7 @@ impl AddressAssigner {
     /// Loads the previous agent's decisions.
     pub(crate) fn load(config: &Config) -> Self {
         let mut assigner = Self {
-            holders: Holders::load(state_path(config, REFUSALS)),
+            holders: Holders::load(config, state_path(config, REFUSALS)),
             ..Self::default()
         };
         if config.uses_manifests() {
@@ -199,18 +199,16 @@ impl AddressAssigner {
         if std::mem::replace(&mut self.inputs, inputs) != self.inputs {
             let mut assigned = self.assign(config, cluster);
             let witnessed = cluster.witnessed_refusals();
-            let (lost, conflicts) =
-                self.holders
-                    .resolve(config, &mut assigned.services, &witnessed);
+            let resolution = (self.holders).resolve(config, &mut assigned.services, &witnessed);
+            let (claimed, granted) = (&cluster.services, &assigned.services);
             if self.is_synced
-                && let Some(refused) =
-                    (self.holders).remember(&cluster.services, &assigned.services, &lost)
+                && let Some(entries) = self.holders.remember(config, claimed, granted, &resolution)
             {
-                let bytes = claim_list::encode(refused).into_bytes().into();
+                let bytes = claim_list::encode(entries).into_bytes().into();
                 (self.changed_files).insert(state_path(config, REFUSALS), bytes);
             }
-            assigned.lost = lost;
-            assigned.problems.extend(conflicts);
+            assigned.lost = resolution.lost;
+            assigned.problems.extend(resolution.problems);
             let closed = ignored::closed_addresses(config, &assigned.services);
             assigned.problems.extend(closed);
             for (name, service) in &assigned.services {

@@ -20,6 +20,7 @@
 //! terms.
 
 mod cilium;
+mod macs;
 mod quota;
 mod references;
 
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use viaduct_ir::changes;
 
 use self::cilium::CiliumAdmission;
+use self::macs::{HELD_PREFIX, MacHolders};
 use self::quota::{Limit, Limited, Quota};
 use crate::cluster::Cluster;
 use crate::endpoint_slice::EndpointSlice;
@@ -216,6 +218,7 @@ pub struct Admission {
     policy_quota: Quota<NetworkPolicy, 4>,
     service_quota: Quota<Service, 6>,
     cilium: CiliumAdmission,
+    macs: MacHolders,
 }
 
 impl Admission {
@@ -226,8 +229,13 @@ impl Admission {
         this
     }
 
-    /// Gives all other objects of `cluster` precedence over the `refused` ones, which are entries
-    /// of [`Cluster::refused_objects`].
+    /// Returns the holder of each VTEP MAC, as entries for [`Self::follow`].
+    pub fn held_macs(&self) -> impl Iterator<Item = String> {
+        self.macs.held.iter().cloned()
+    }
+
+    /// Gives all other objects of `cluster` precedence over the `refused` ones. The entries come
+    /// from [`Cluster::refused_objects`], [`Cluster::witnessed_refusals`] or [`Self::held_macs`].
     pub fn follow(&mut self, cluster: &Cluster, refused: &BTreeSet<String>) {
         fn remove<V>(all: &mut Objects<ObjectName, V>, kind: &str, refused: &BTreeSet<String>) {
             for name in all.clone().keys() {
@@ -239,7 +247,12 @@ impl Admission {
         if refused.is_empty() {
             return;
         }
+        let held = refused.iter().filter(|it| it.starts_with(HELD_PREFIX));
+        self.macs.held.extend(held.cloned());
         let mut others = cluster.clone();
+        for name in refused.iter().filter_map(|it| it.strip_prefix("Node ")) {
+            others.nodes.remove(name);
+        }
         remove(&mut others.services, "Service", refused);
         remove(&mut others.policies, "NetworkPolicy", refused);
         let cilium = &mut others.cilium;
@@ -256,8 +269,10 @@ impl Admission {
     /// and a Service that exceeds a limit loses its ports. Within a namespace, the objects that
     /// were admitted and have not grown come first.
     ///
-    /// Also resolves the references in Cilium's policies that are admitted.
+    /// Also resolves the references in Cilium's policies that are admitted, and marks the Nodes that
+    /// have another's VTEP MAC.
     pub fn apply(&mut self, cluster: &mut Cluster) {
+        self.macs.apply(&mut cluster.nodes);
         let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
         for (name, _, new) in changes(&policies, &cluster.policies) {
             let sized = new.map(|it| (it, policy_sizes(it)));
@@ -315,6 +330,12 @@ impl Cluster {
     pub fn refused_objects(&self) -> impl Iterator<Item = String> {
         let problems = self.refused_policies().chain(self.refused_services());
         problems.map(|it| it.object.to_string())
+    }
+
+    /// Returns the kind and name of each Node that has another's VTEP MAC.
+    pub(crate) fn refused_nodes(&self) -> impl Iterator<Item = String> {
+        let copiers = self.nodes.iter().filter(|(_, it)| it.has_copied_mac);
+        copiers.map(|(name, _)| format!("Node {name}"))
     }
 
     /// Returns a problem for each network policy that [`Admission`] has rejected for exceeding a

@@ -336,6 +336,22 @@ fn a_namespace_cannot_crowd_out_the_refusals_of_another() {
     let noise = (0..600).map(|it| name("a", &it.to_string()));
     let refused = noise.chain([name("b", "web")]).map(|it| (it, address));
     let published = cluster.refusals_to_publish("witness", &[], &refused.collect());
-    assert_eq!(published.len(), 500);
+    assert_eq!(published.len(), 501);
     assert!(published.contains("b/web 192.0.2.9"));
+    let is_marked = |namespace| crate::has_unlisted_refusals(&published, namespace);
+    assert_eq!(["a", "b"].map(is_marked), [true, false]);
+
+    // Each refusal is listed or marked, and the list stays small enough for an annotation.
+    for (namespaces, marks_all) in [(501, false), (1_500, false), (5_000, true)] {
+        let names = (0..namespaces).map(|it| name(&format!("{it:063}"), &"s".repeat(63)));
+        let refused: BTreeSet<_> = names.map(|it| (it, address)).collect();
+        let published = cluster.refusals_to_publish("witness", &[], &refused);
+        let is_marked = |namespace: &str| crate::has_unlisted_refusals(&published, namespace);
+        for (name, _) in &refused {
+            let is_listed = published.contains(&crate::address_refusal(name, address));
+            assert!(is_listed || is_marked(&name.namespace), "{name}");
+        }
+        assert_eq!(is_marked("innocent"), marks_all);
+        assert!(crate::claim_list::encode(&published).len() < 200_000);
+    }
 }

@@ -19,7 +19,7 @@ use viaduct_gossip::NetworkPart;
 
 use super::allowlist::Allowlist;
 use super::static_entries::{StaticNode, StaticReservations};
-use super::{Merger, NodeAnnouncement, Source};
+use super::{ClusterNode, Merger, NodeAnnouncement, Source};
 use crate::options::{MAX_NODE_ROUTES, unusable_vtep};
 
 /// A remote node's membership in one of this node's networks, with the remote node's validated
@@ -66,12 +66,12 @@ fn oldest_claim(node: &NodeAnnouncement) -> u64 {
 impl<'a> Merger<'a> {
     /// Returns the sort key of nodes that have the same VTEP MAC. The lowest key keeps it. No member
     /// can forge the default MAC, which derives from the node's name, or the age of a Node object.
-    /// `listed` names the nodes that have one.
+    /// `listed` has the Node objects, by name.
     fn mac_rank<'n>(
         &self,
         node: &'n NodeAnnouncement,
-        listed: &BTreeSet<&str>,
-    ) -> (bool, bool, bool, u64, &'n str) {
+        listed: &BTreeMap<&str, &ClusterNode>,
+    ) -> (bool, bool, bool, bool, u64, &'n str) {
         let name = node.name();
         let is_local = |vni| self.sources.networks.iter().any(|it| it.vni.get() == vni);
         let has_chosen_mac = node.record.networks().iter().any(|it| {
@@ -80,7 +80,8 @@ impl<'a> Merger<'a> {
         (
             node.overdue,
             has_chosen_mac,
-            !listed.contains(name),
+            !listed.contains_key(name),
+            listed.get(name).is_some_and(|it| it.has_copied_mac),
             oldest_claim(node),
             name,
         )
@@ -98,7 +99,7 @@ impl<'a> Merger<'a> {
             .filter(|(_, node)| node.name() != self.sources.node)
             .collect();
         let listed = self.sources.cluster.iter().flatten();
-        let listed: BTreeSet<&str> = listed.map(|it| &*it.name).collect();
+        let listed: BTreeMap<_, _> = listed.map(|it| (&*it.name, it)).collect();
         order.sort_by_cached_key(|(_, node)| self.mac_rank(node, &listed));
         let mut macs = BTreeMap::new();
         let mut parts = Vec::new();
@@ -169,7 +170,7 @@ impl<'a> Merger<'a> {
         &mut self,
         node: &NodeAnnouncement,
         part: &NetworkMember<'_>,
-        listed: &BTreeSet<&str>,
+        listed: &BTreeMap<&str, &ClusterNode>,
     ) {
         let sources = self.sources;
         let me = sources

@@ -39,7 +39,10 @@ impl ServicePlanner {
         assigner.set_egress_ips(held_ips(&plan.egress.claims, gossip, &state.cluster));
         assigner.set_routes(config, &plan.merged, inputs.underlay);
         assigner.set_host(config, &inputs.host);
-        assigner.track_holders(state.synced);
+        // An external IP must not look uncontested because the peers' leases have not arrived.
+        let awaits_leases =
+            config.external_ips && config.uses_manifests() && plan.merged.is_joining;
+        assigner.track_holders(state.synced && !awaits_leases);
         let cluster = assigner.update(config, &state.cluster);
         plan.assigned = assigner.assigned();
         plan.files.append(&mut assigner.changed_files);
