@@ -132,12 +132,14 @@ fn the_younger_node_stays_ready_if_the_older_one_gets_the_wrong_ca() {
     }
 }
 
-/// The nodes have only seeds. The first node's seed is itself, or the second node.
+/// The nodes have only seeds. The first node founds the cluster. Its seed is then itself, or the
+/// second node.
 #[test]
 fn only_the_node_with_the_wrong_cluster_key_is_not_ready() {
     for (first, second, seed) in [(1, 2, 1), (2, 1, 1)] {
         let mut bed = Testbed::new();
         let nodes = [first, second].map(|n| bed.node(n, 1));
+        let container = Container::new(&bed.namespace("web"));
         let start = |node, gossip: String| {
             let setup = AgentSetup {
                 workers: LONG_HEARTBEAT,
@@ -146,8 +148,12 @@ fn only_the_node_with_the_wrong_cluster_key_is_not_ready() {
             };
             bed.agent_with(node, &[], &[], &setup)
         };
-        let mut healthy = start(&nodes[0], bed.gossip(seed, CLUSTER));
+        let mut healthy = start(&nodes[0], bed.gossip(first, CLUSTER));
         let_a_second_pass();
+        if seed != first {
+            healthy.edit_config(&format!(".{first}:7950"), &format!(".{seed}:7950"));
+            restart(&mut healthy);
+        }
         let mut wrong = start(&nodes[1], bed.gossip(first, (CLUSTER.0, "2e")));
         for restarts in [false, true] {
             if restarts {
@@ -160,7 +166,38 @@ fn only_the_node_with_the_wrong_cluster_key_is_not_ready() {
             });
             wait_for("the first node to be ready", || healthy.status().ready);
         }
+        Runtime::new(&healthy).add(&container);
     }
+}
+
+/// The only seed is down at first, and then has the wrong cluster key.
+#[test]
+fn a_host_is_not_ready_until_its_first_peer_responds() {
+    const WAITS: &str = "until a gossip peer responds";
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let container = Container::new(&bed.namespace("web"));
+    let start = |node, key| {
+        let setup = AgentSetup {
+            workers: LONG_HEARTBEAT,
+            more: &bed.gossip(1, (CLUSTER.0, key)),
+            ..AgentSetup::default()
+        };
+        bed.agent_with(node, &[], &[], &setup)
+    };
+    let host = start(&nodes[1], CLUSTER.1);
+    await_problem(&host, WAITS, false);
+    let_a_second_pass();
+    let mut seed = start(&nodes[0], "2e");
+    wait_for("the seed to drop a datagram", || {
+        !seed.peers().rejected_datagrams.is_empty()
+    });
+    await_problem(&host, WAITS, false);
+    assert!(!host.problems_text().contains("uses another cluster key"));
+    seed.stop();
+    let _seed = start(&nodes[0], CLUSTER.1);
+    wait_for("the host to be ready", || host.status().ready);
+    Runtime::new(&host).add(&container);
 }
 
 /// The peer's record of the first run is far ahead of the second run's clock.

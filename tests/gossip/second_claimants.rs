@@ -1,8 +1,12 @@
-//! Checks that a delegated address and a load-balancer lease stay with their first holder.
+//! Checks that a delegated address, a load-balancer lease, a WireGuard key and a VTEP MAC stay with
+//! their first holder.
 
 use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
 
-use crate::common::{AgentSetup, CLUSTER, TestAgent, Testbed, wait_for};
+use super::misconfigured_nodes::{await_problem, let_a_second_pass};
+use crate::common::{AgentSetup, CLUSTER, TestAgent, TestAttachMode, Testbed, vtep_mac, wait_for};
 
 /// Both nodes configure a moved pod with the address that node 1 delegates to one of them.
 #[test]
@@ -104,4 +108,53 @@ fn a_lease_stays_with_its_service_on_later_and_restarted_nodes() {
             check(&agents, 1 - restarted);
         }
     }
+}
+
+/// Node 1 copies the key of node 3, and node 2 its MAC. Both are older, and hold nothing back. Each
+/// is the witness against the other.
+#[test]
+fn a_late_observer_leaves_a_key_and_a_mac_with_their_holder() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3, 4].map(|n| bed.node(n, 1));
+    let keys = bed.directory.path();
+    let encryption = format!("[encryption]\nstate = '{}'\n", keys.display());
+    let setup = AgentSetup {
+        attach_mode: Some(TestAttachMode::FastPath),
+        more: &(bed.gossip(1, CLUSTER) + &encryption),
+        ..AgentSetup::default()
+    };
+    let start = |n: usize| bed.agent_with(&nodes[n], &[], &[], &setup);
+    let mut copiers = [0, 1].map(start);
+    let_a_second_pass();
+    let holder = start(2);
+    holder.await_routes(&[1, 2]);
+    // A node's own claims count as seen after 8 seconds.
+    sleep(Duration::from_secs(10));
+    let key_file = |agent: &TestAgent| keys.join(format!("{}.wireguard", agent.name));
+    fs::copy(key_file(&holder), key_file(&copiers[0])).expect("copied");
+    copiers[1].edit_config(&vtep_mac(2), &vtep_mac(3));
+    for copier in &mut copiers {
+        copier.stop();
+        fs::remove_file(bed.state().join(format!("{}.macs", copier.name))).expect("removed");
+        copier.start();
+    }
+    wait_for("the holder to see both copies", || {
+        let problems = holder.problems_text();
+        problems.contains("same key as this node") && problems.contains("this node's own")
+    });
+    let mut observer = start(3);
+    for loses_records in [false, true] {
+        if loses_records {
+            observer.stop();
+            // The observer may not have written its cache yet.
+            let _ = fs::remove_file(bed.state().join(format!("{}.records", observer.name)));
+            observer.start();
+        }
+        observer.await_routes(&[1, 3]);
+        wait_for("the copied key to be refused", || {
+            (observer.problems_text()).contains(&format!("the same key as {}", holder.name))
+        });
+    }
+    await_problem(&copiers[1], "had it first", false);
+    assert!(!holder.problems_text().contains("had it first"));
 }

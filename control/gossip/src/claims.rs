@@ -13,6 +13,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::identifiers::{all_claims, is_identifier};
 use crate::node::ClaimAges;
 use crate::record::{NodeRecord, RecordContent};
 use crate::wire::Claim;
@@ -25,6 +26,9 @@ pub(super) const PROBATION: Duration = Duration::from_secs(30);
 /// effective timestamp is at most this much earlier than the time at which the local node first saw
 /// the claim.
 const MAX_BACKDATING_SECS: u64 = 24 * 3600;
+
+/// The VNI of a dummy claim that persists a node as [`Awareness::Unaware`]. No record can have it.
+const UNAWARE_VNI: u32 = u32::MAX;
 
 /// Identifies a claim (a prefix that a node advertises as its own) by VNI and prefix.
 pub(super) type ClaimKey = (u32, IpNet);
@@ -76,6 +80,16 @@ pub(super) struct PersistedNode {
     claims: Vec<PersistedClaim>,
 }
 
+/// Whether another node has seen this node's claims before making a rival one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Awareness {
+    /// The node is new, or was unreachable when this node made a claim.
+    #[default]
+    Unaware,
+    ConnectedSince(Duration),
+    Aware,
+}
+
 #[derive(Clone, Debug, Default)]
 struct SeenNode {
     /// The Unix time at which the node's signed record of its addresses and prefixes was first
@@ -87,6 +101,7 @@ struct SeenNode {
     claims: Box<[(ClaimKey, SeenClaim)]>,
     /// The end of the probation that began when the node returned after being forgotten.
     returning_until: Option<Duration>,
+    awareness: Awareness,
 }
 
 /// The times at which this node first saw each prefix claim of each other node, by node name.
@@ -142,24 +157,23 @@ impl ClaimHistory {
         });
         let mut claims = BTreeMap::new();
         let mut probation_end = None;
-        for part in record.networks() {
-            for claim in &part.prefixes {
-                let key = (part.vni, claim.prefix);
-                let seen = node.get(key).copied().or_else(|| node.covering(key));
-                let seen = seen.unwrap_or_else(|| {
-                    let until = at.now.saturating_add(PROBATION);
-                    let settles = (!at.bootstrapping).then_some((at.clock, until));
-                    probation_end = probation_end.max(settles.map(|(_, until)| until));
-                    let first = (!at.bootstrapping).then_some(at.clock);
-                    SeenClaim {
-                        first_seen: first,
-                        since: claim.since,
-                        last_since: if at.bootstrapping { 0 } else { u64::MAX },
-                        probation: settles,
-                    }
-                });
-                claims.insert(key, seen);
-            }
+        for (key, since) in all_claims(record) {
+            let is_prefix = !is_identifier(key);
+            let inherited = || is_prefix.then(|| node.covering(key)).flatten();
+            let seen = node.get(key).copied().or_else(inherited);
+            let seen = seen.unwrap_or_else(|| {
+                let until = at.now.saturating_add(PROBATION);
+                let settles = (is_prefix && !at.bootstrapping).then_some((at.clock, until));
+                probation_end = probation_end.max(settles.map(|(_, until)| until));
+                let first = (!at.bootstrapping).then_some(at.clock);
+                SeenClaim {
+                    first_seen: first,
+                    since,
+                    last_since: if at.bootstrapping { 0 } else { u64::MAX },
+                    probation: settles,
+                }
+            });
+            claims.insert(key, seen);
         }
         node.claims = claims.into_iter().collect();
         if was_forgotten {
@@ -197,6 +211,14 @@ impl ClaimHistory {
             }
         }
         all
+    }
+
+    pub(super) fn awareness_mut(&mut self) -> impl Iterator<Item = (&String, &mut Awareness)> {
+        (self.nodes.iter_mut()).map(|(name, node)| (name, &mut node.awareness))
+    }
+
+    pub(super) fn is_aware(&self, name: &str) -> bool {
+        (self.nodes.get(name)).is_some_and(|it| it.awareness == Awareness::Aware)
     }
 
     pub(super) fn end_probation(&mut self, name: &str, key: ClaimKey) {
@@ -252,12 +274,8 @@ impl ClaimHistory {
     /// claim.
     pub(super) fn ages(&self, record: &NodeRecord, now: Duration) -> ClaimAges {
         let node = self.nodes.get(&record.name);
-        let claims = record.networks().iter().flat_map(|part| {
-            let claims = part.prefixes.iter();
-            claims.map(move |claim| ((part.vni, claim.prefix), claim.since))
-        });
         let mut ages = ClaimAges::new();
-        for (key, since) in claims {
+        for (key, since) in all_claims(record) {
             let seen = node.and_then(|node| node.get(key));
             let age = seen.map_or(since, |seen| seen.age(since, now));
             // If a prefix is listed twice, the older claim counts, regardless of order.
@@ -288,6 +306,14 @@ impl ClaimHistory {
                     first: seen.first_seen,
                     since: seen.since,
                 })
+                .chain(
+                    (node.awareness != Awareness::Aware).then(|| PersistedClaim {
+                        vni: UNAWARE_VNI,
+                        prefix: IpNet::default(),
+                        first: None,
+                        since: 0,
+                    }),
+                )
                 .collect(),
         };
         self.nodes.iter().map(kept).collect()
@@ -295,7 +321,11 @@ impl ClaimHistory {
 
     /// Loads the history that an earlier run persisted.
     pub(super) fn restore(&mut self, persisted: Vec<PersistedNode>) {
-        for node in persisted {
+        for mut node in persisted {
+            let awareness = match node.claims.pop_if(|it| it.vni == UNAWARE_VNI) {
+                Some(_) => Awareness::Unaware,
+                None => Awareness::Aware,
+            };
             let claims = node.claims.into_iter().map(|claim| {
                 let seen = SeenClaim {
                     first_seen: claim.first,
@@ -314,6 +344,7 @@ impl ClaimHistory {
                     first_seen: first,
                     claims,
                     returning_until: None,
+                    awareness,
                 },
             );
         }

@@ -16,6 +16,7 @@ mod claims;
 mod datagram_error;
 mod departure;
 mod engine;
+mod identifiers;
 mod identity;
 mod keys;
 mod node;
@@ -43,6 +44,7 @@ pub use engine::{
     Announcement, Engine, EngineOptions, ForgetError, GossipEvent, Membership, NodeSnapshot,
     OneWayPeer, OwnRejections, RejectedRecord, SwimTimings,
 };
+pub use identifiers::identifier_age;
 pub use identity::{
     IdentityError, NodeIdentity, load_key, load_or_create_node_key, raise_claim_timestamps, random,
     unix_seconds, update_claim_timestamps,

@@ -38,6 +38,7 @@ impl Exclusion {
 
 /// A cluster node's record and reachability, as seen by the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct GossipNodeState {
     /// The node's signed record of its addresses and prefixes. A large record is gossiped in
     /// several datagram-sized parts, which are merged here.
@@ -61,9 +62,9 @@ pub struct GossipNodeState {
     /// come from several addresses, the address in the node's signed record of its addresses and
     /// prefixes is preferred, so that another member cannot override it by impersonating the node.
     pub heard_from: Option<SocketAddr>,
-    /// The Unix time at which the node's signed record of its addresses and prefixes was first
-    /// stored. Persisted across restarts.
-    pub first_held: u64,
+    /// Whether the node must get no routes yet, because the local node has started without a
+    /// history and does not know the node's rivals.
+    pub is_pending: bool,
     /// The timestamps of the node's prefix claims (prefixes advertised as a node's own), as used to
     /// resolve conflicts. Each timestamp is bounded according to the time at which the local node
     /// first saw the claim.

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_config::{Config, EncryptionConfig};
-use viaduct_gossip::{Exclusion, GossipNodes};
+use viaduct_config::{Config, EncryptionConfig, WIREGUARD_KEY_VNI};
+use viaduct_gossip::{Exclusion, GossipNodes, identifier_age};
 use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_kubernetes::RefusalFile;
 use viaduct_model::{Cluster, HostPort};
@@ -240,7 +240,7 @@ impl Plan {
                 copiers.contains(name),
                 node.is_none(),
                 node.map(|it| it.created),
-                peer.map(|it| it.first_held),
+                peer.and_then(|it| identifier_age(&it.ages, WIREGUARD_KEY_VNI)),
             )
         });
         // A node cannot block another one's address.

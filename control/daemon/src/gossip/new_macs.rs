@@ -1,9 +1,9 @@
 //! Keeps a node that changes its VTEP MAC or WireGuard key from taking another node's.
 //!
-//! Peers leave a shared MAC to the older node, because a record does not show the age of a MAC. Only
-//! the node itself knows that its MAC is new, from the file `NODE.macs`. It announces a placeholder
-//! until it has the cluster's records and none of them has that MAC. The placeholder frees the
-//! previous MAC, so two nodes can swap theirs.
+//! A record does not show the age of a MAC, so peers without a witness leave a shared MAC to the older
+//! node. The node itself knows that its MAC is new, from the file `NODE.macs`. It announces a
+//! placeholder until it has the cluster's records and none of them has that MAC. The placeholder
+//! frees the previous MAC, so two nodes can swap theirs.
 
 use std::fmt::Write;
 use std::fs;

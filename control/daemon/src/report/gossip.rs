@@ -173,9 +173,20 @@ pub(super) fn problems(status: &GossipStatus, state: &StateSnapshot) -> Vec<Node
         .collect();
     all.extend(wrong_cluster_key(status));
     all.extend(own_record_problem(status));
+    // A Node object reserves the prefixes, so CNI ADD needs no peer.
+    if status.awaits_first_peer && !state.has_node() {
+        let text = "this node assigns no addresses until a gossip peer responds".to_owned();
+        let fix = "start one of the `peers` in [gossip], and check its key and its firewall; if this \
+                   is the first node, add its own address to them";
+        all.push(NodeProblem::serious(
+            Subject::Gossip,
+            text,
+            Some(fix.to_owned()),
+        ));
+    }
     let has_peers = has_configured_peers(state.desired.config());
     let silent = status.configured.iter().filter(|_| has_peers);
-    all.extend(silent.filter_map(|peer| never_answered(status, peer, state.has_node())));
+    all.extend(silent.filter_map(|peer| never_answered(status, peer)));
     for one_way_peer in &status.one_way {
         let text = format!(
             "this node receives gossip messages from {} ({}), but {} does not receive this node's",
@@ -292,7 +303,7 @@ fn own_record_fix(why: StoreError) -> Option<String> {
     })
 }
 
-fn never_answered(status: &GossipStatus, peer: &PeerStatus, has_node: bool) -> Option<NodeProblem> {
+fn never_answered(status: &GossipStatus, peer: &PeerStatus) -> Option<NodeProblem> {
     let waited = peer.since.elapsed();
     let answers = status
         .members
@@ -314,15 +325,8 @@ fn never_answered(status: &GossipStatus, peer: &PeerStatus, has_node: bool) -> O
     } else {
         ""
     };
-    let own_node = status.nodes.get(&status.me.name);
-    let is_waiting = !has_node && own_node.is_some_and(|it| it.is_joining);
-    let first = if is_waiting {
-        "; until a peer responds, this node assigns no addresses, unless `peers` lists it too"
-    } else {
-        ""
-    };
     let fix = format!(
-        "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]{first}",
+        "{key}check that a node of this cluster is running there, and that UDP port {} is allowed in both directions; or correct `peers` in [gossip]",
         peer.port
     );
     // It is minor, because one misconfigured seed must not keep this node unready.

@@ -259,6 +259,7 @@ pub(super) fn sources(
         },
         command,
         announced: announced
+            .filter(|node| !node.is_pending)
             .map(|node| NodeAnnouncement::from(&**node))
             .collect(),
         rules: config.gossip.as_ref().map(rules).unwrap_or_default(),

@@ -108,9 +108,9 @@ pub struct NodeSnapshot {
     pub overdue: bool,
     /// The source address of the node's datagrams.
     pub heard_from: Option<SocketAddr>,
-    /// The Unix time at which the node's signed record of its addresses and prefixes was first
-    /// stored. The local node has its tenure here.
-    pub first_held: u64,
+    /// Whether the node must get no routes yet, because the local node has started without a
+    /// history and does not know the node's rivals.
+    pub is_pending: bool,
     /// The Unix timestamps of the node's prefix claims (prefixes advertised as a node's own), as
     /// used to resolve conflicts between claims.
     pub ages: ClaimAges,

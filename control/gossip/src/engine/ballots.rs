@@ -3,7 +3,8 @@
 //!
 //! A node that has a conflict among its records asks a panel of voters from which time they count
 //! the claim with the older timestamp, and adopts the median. It asks until each voter has replied,
-//! so an outage only delays the result.
+//! so an outage only delays the result. The parties to the conflict keep asking, so that they count
+//! the same ballots.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -14,6 +15,7 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::{Engine, EngineTimer, GossipEvent};
+use crate::identifiers::is_identifier;
 use crate::record::{NameHash, RecordContent};
 use crate::wire::{Ballot, Claim, GossipMessage};
 
@@ -26,12 +28,20 @@ const REVIEW_DELAY: Duration = Duration::from_millis(100);
 /// The seconds by which its own claim must precede a rival before a claimant knows that it was
 /// first. The rival's record may have been on its way.
 const HEAD_START_SECS: u64 = 10;
+/// The time after which a voter is not expected to reply. One that is down has long been stale.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
-enum Voter {
-    /// The ballot must repeat this nonce, so that no other member can spoof it.
-    Asked(u64),
+enum Reply {
+    AwaitedSince(Duration),
     Voted(Ballot),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Voter {
+    /// The ballot must repeat this nonce, so that no other member can spoof it.
+    nonce: u64,
+    reply: Reply,
 }
 
 /// The vote on one claim.
@@ -43,11 +53,16 @@ struct Poll {
 }
 
 impl Poll {
-    fn ballot_of(&self, voter: SocketAddr) -> Option<Ballot> {
-        match self.voters.get(&voter)? {
-            Voter::Asked(_) => None,
-            Voter::Voted(ballot) => Some(*ballot),
-        }
+    fn reply_of(&self, voter: SocketAddr) -> Option<Reply> {
+        self.voters.get(&voter).map(|it| it.reply)
+    }
+
+    fn has_voted(&self, voter: SocketAddr) -> bool {
+        matches!(self.reply_of(voter), Some(Reply::Voted(_)))
+    }
+
+    fn has_rival(&self, name: &str) -> bool {
+        self.rivals.iter().any(|it| it.node == name)
     }
 }
 
@@ -59,7 +74,24 @@ pub(super) struct Polls {
     is_outdated: bool,
 }
 
+impl Polls {
+    /// Returns whether `claimant` has a claim with an older timestamp than one of `holder`.
+    pub(super) fn is_claimant_against(&self, claimant: &str, holder: &str) -> bool {
+        (self.by_claim.iter()).any(|(claim, poll)| claim.node == claimant && poll.has_rival(holder))
+    }
+}
+
 impl Engine {
+    /// Returns whether ballots are missing on a conflict that this node has no history for.
+    pub(super) fn lacks_ballots(&self) -> bool {
+        self.polls.is_outdated
+            || self.polls.by_claim.iter().any(|(claim, poll)| {
+                self.own_ballot(claim, &poll.rivals).is_none()
+                    && (self.panel().into_iter())
+                        .any(|it| it != self.member().address && !poll.has_voted(it))
+            })
+    }
+
     pub(super) fn schedule_review(&mut self, now: Duration) {
         if !mem::replace(&mut self.polls.is_outdated, true) {
             (self.timers).schedule(now + REVIEW_DELAY, EngineTimer::ReviewClaims);
@@ -71,20 +103,29 @@ impl Engine {
         if !mem::take(&mut self.polls.is_outdated) && self.polls.by_claim.is_empty() {
             return;
         }
+        let me = self.membership.me();
+        let mut panel = self.panel();
+        panel.retain(|it| *it != me.address);
         let mut before = mem::take(&mut self.polls.by_claim);
         for (claim, rivals) in self.contested_claims() {
             let same = before.remove(&claim).filter(|it| it.rivals == rivals);
-            let voters = same.unwrap_or_default().voters;
+            let mut voters = same.unwrap_or_default().voters;
+            voters.retain(|it, _| panel.contains(it));
             self.polls.by_claim.insert(claim, Poll { rivals, voters });
         }
-        let mut panel = self.panel();
-        panel.retain(|it| *it != self.member().address);
-        let is_open = |poll: &Poll| panel.iter().any(|it| poll.ballot_of(*it).is_none());
-        let open = self.polls.by_claim.iter_mut().filter(|it| is_open(it.1));
+        let is_due = |claim: &Claim, poll: &Poll, voter| {
+            claim.node == me.name || poll.has_rival(&me.name) || !poll.has_voted(voter)
+        };
+        let open = (self.polls.by_claim.iter_mut())
+            .filter(|(claim, poll)| panel.iter().any(|it| is_due(claim, poll, *it)));
         for (claim, poll) in open.sample(&mut self.rng, POLLS_PER_REVIEW) {
             for &to in &panel {
-                let asked = Voter::Asked(self.rng.random());
-                if let Voter::Asked(nonce) = *poll.voters.entry(to).or_insert(asked) {
+                let asked = Voter {
+                    nonce: self.rng.random(),
+                    reply: Reply::AwaitedSince(now),
+                };
+                let nonce = poll.voters.entry(to).or_insert(asked).nonce;
+                if is_due(claim, poll, to) {
                     let claim = claim.clone();
                     (self.channel).send(to, &GossipMessage::ClaimQuery { claim, nonce });
                 }
@@ -135,7 +176,11 @@ impl Engine {
         };
         self.channel.send(from, &reply);
         // The sender may have lacked the records when this node asked it.
-        if let Some(&Voter::Asked(nonce)) = poll.voters.get(&from) {
+        if let Some(&Voter {
+            nonce,
+            reply: Reply::AwaitedSince(_),
+        }) = poll.voters.get(&from)
+        {
             (self.channel).send(from, &GossipMessage::ClaimQuery { claim, nonce });
         }
     }
@@ -150,15 +195,16 @@ impl Engine {
     ) {
         let poll = self.polls.by_claim.get_mut(claim);
         if let Some(voter) = poll.and_then(|it| it.voters.get_mut(&from))
-            && matches!(*voter, Voter::Asked(it) if it == nonce)
+            && voter.nonce == nonce
         {
-            *voter = Voter::Voted(ballot);
+            voter.reply = Reply::Voted(ballot);
             self.apply_verdict(claim, now);
         }
     }
 
     /// Adopts the median of the ballots. A voter that has not replied counts as agreeing with this
-    /// node, so no later ballot can reverse a change.
+    /// node, so no later ballot can reverse a change. After [`REPLY_TIMEOUT`], both parties count it
+    /// as agreeing with the claimant, so that they reach one verdict.
     fn apply_verdict(&mut self, claim: &Claim, now: Duration) {
         let poll = self.polls.by_claim.get(claim);
         let Some(poll) = poll.filter(|_| !self.polls.is_outdated) else {
@@ -167,32 +213,50 @@ impl Engine {
         let me = self.member();
         let own = self.own_ballot(claim, &poll.rivals);
         let current = own.unwrap_or(0);
-        let ballot_of = |voter| match poll.ballot_of(voter) {
-            None if voter == me.address => own,
-            ballot => ballot.unwrap_or(Some(current)),
+        let claimant = self.store.head(&claim.node).map(|it| &it.record.content);
+        let claimants_reply = match claimant {
+            _ if claim.node == me.name => Some(Reply::Voted(own)),
+            Some(RecordContent::Here { gossip, .. }) => poll.reply_of(*gossip),
+            _ => None,
+        };
+        let is_holder = poll.has_rival(&me.name);
+        // A claimant that has seen the holder's claim knows that it was not first.
+        let distrusts_claimant = is_holder && self.claim_history.is_aware(&claim.node);
+        let follows_claimant = claim.node == me.name || (is_holder && !distrusts_claimant);
+        let ballot_of = |voter| match (poll.reply_of(voter), claimants_reply) {
+            _ if voter == me.address => own,
+            (Some(Reply::Voted(ballot)), _) => ballot,
+            (Some(Reply::AwaitedSince(at)), Some(Reply::Voted(ballot)))
+                if follows_claimant && now >= at + REPLY_TIMEOUT =>
+            {
+                ballot
+            }
+            _ => Some(current),
         };
         let mut votes: Vec<_> = self.panel().into_iter().filter_map(ballot_of).collect();
         votes.sort_unstable();
         let Some(&verdict) = votes.get(votes.len().saturating_sub(1) / 2) else {
             return;
         };
-        // A holder does not give way to the claimant's word alone.
-        let is_holder = poll.rivals.iter().any(|it| it.node == me.name);
-        let claimant = self.store.head(&claim.node).map(|it| &it.record.content);
+        // A holder does not give way to such a claimant's word alone.
         let has_claimant_voted = matches!(claimant,
             Some(RecordContent::Here { gossip, .. }) if ballot_of(*gossip).is_some());
-        let is_unopposed = is_holder && has_claimant_voted && votes.len() == 2;
+        let is_unopposed = distrusts_claimant && has_claimant_voted && votes.len() == 2;
         let ahead = || poll.rivals.iter().filter(|it| it.since < verdict);
         let since = ahead().map(|it| it.since + 1).max().unwrap_or(0);
         if since == current || is_unopposed {
             return;
         }
-        if claim.node == me.name {
+        if claim.node == me.name && !is_identifier(claim.key()) {
             self.raise_timestamps([(claim.key(), since)].into(), now);
             return;
         }
         let age = ahead().map(|it| self.age_of(it).saturating_add(1)).max();
+        let before = self.age_of(claim);
         self.claim_history.count_from(claim, age.unwrap_or(0));
+        if self.age_of(claim) == before {
+            return;
+        }
         self.liveness.mark_changed(&claim.node);
         // The event makes the transport persist the history.
         let name = NameHash::of(&claim.node);

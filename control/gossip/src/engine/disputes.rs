@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Engine;
 use crate::claims::overlap;
+use crate::identifiers::all_claims;
 use crate::record::NodeRecord;
 use crate::wire::Claim;
 
@@ -23,15 +24,13 @@ impl Claim {
 
 /// Returns the claims in `record`, sorted. If a prefix is listed twice, the older claim counts.
 fn claims_in(record: &NodeRecord) -> Vec<Claim> {
-    let mut all = Vec::new();
-    for network in record.networks() {
-        all.extend(network.prefixes.iter().map(|it| Claim {
-            vni: network.vni,
-            prefix: it.prefix,
-            node: record.name.clone(),
-            since: it.since,
-        }));
-    }
+    let claim = |((vni, prefix), since)| Claim {
+        vni,
+        prefix,
+        node: record.name.clone(),
+        since,
+    };
+    let mut all: Vec<_> = all_claims(record).into_iter().map(claim).collect();
     all.sort_unstable();
     all.dedup_by_key(|it| it.key());
     all
@@ -58,7 +57,8 @@ impl Engine {
         let mut has_changed = false;
         for claim in self.claims_of(claimant) {
             let last = (self.claim_history).swap_timestamp(claimant, claim.key(), claim.since);
-            has_changed |= last.is_some_and(|it| it != claim.since);
+            // A claim that arrives while this node bootstraps has 0 as its last timestamp.
+            has_changed |= last.is_some_and(|it| it == 0 || it != claim.since);
             if last.is_none_or(|it| it <= claim.since) || self.own.is_none() {
                 continue;
             }

@@ -14,6 +14,8 @@ const QUIET_ROUNDS: u32 = 3;
 /// The number of rounds after which a node stops waiting, unless it needs a peer. Unlike a deadline,
 /// a count cannot expire while the agent is busy starting.
 const MAX_ROUNDS: u32 = 40;
+/// The number of rounds for which a node waits for ballots. A voter may be down, or never vote.
+const BALLOT_ROUNDS: u32 = 8;
 
 /// The progress of a node that is joining the cluster.
 #[derive(Debug, Default)]
@@ -26,12 +28,38 @@ pub(super) struct Joining {
     records: usize,
     /// The rounds without the peer that this node needs. They do not count in `rounds`.
     lone_rounds: u32,
+    /// The rounds in which ballots were missing.
+    ballot_rounds: u32,
 }
 
 impl Engine {
     /// Returns whether this node is still waiting for the cluster's records.
     pub const fn is_joining(&self) -> bool {
         self.joining.is_some()
+    }
+
+    /// Returns whether this node assigns no addresses for as long as no peer responds.
+    pub(crate) fn awaits_first_peer(&self) -> bool {
+        self.needs_peer && self.is_joining() && !self.has_peer()
+    }
+
+    fn has_peer(&self) -> bool {
+        let me = &self.membership.me().name;
+        self.membership.count() > 0 && self.store.iter().any(|it| it.record.name != *me)
+    }
+
+    /// Returns whether the peers' claims are still unusable. Without a history, this node must have
+    /// the rivals' records and the ballots first.
+    pub(super) const fn are_peers_pending(&self) -> bool {
+        !self.restored && !self.has_released_peers
+    }
+
+    fn release_peers(&mut self) {
+        if !mem::replace(&mut self.has_released_peers, true) {
+            for stored in self.store.iter() {
+                self.liveness.mark_changed(&stored.record.name);
+            }
+        }
     }
 
     /// Sets whether the join may end only after a peer has responded.
@@ -56,8 +84,8 @@ impl Engine {
 
     pub(super) fn continue_joining(&mut self, now: Duration) {
         let table = self.store.table(TableKind::Nodes);
-        let me = &self.membership.me().name;
-        let has_peer = self.membership.count() > 0 && table.iter().any(|it| it.record.name != *me);
+        let has_peer = self.has_peer();
+        let lacks_ballots = self.lacks_ballots();
         let may_yield = self.may_yield_name();
         let Some(joining) = &mut self.joining else {
             return;
@@ -75,11 +103,20 @@ impl Engine {
         } else {
             joining.rounds += 1;
         }
-        if joining.quiet_rounds < QUIET_ROUNDS && joining.rounds < MAX_ROUNDS {
+        joining.ballot_rounds += u32::from(lacks_ballots);
+        let awaits_ballots = lacks_ballots && joining.ballot_rounds <= BALLOT_ROUNDS;
+        let has_records = joining.quiet_rounds > 0;
+        if (joining.quiet_rounds < QUIET_ROUNDS && joining.rounds < MAX_ROUNDS) || awaits_ballots {
+            if awaits_ballots {
+                self.review_claims(now);
+            } else if has_records {
+                self.release_peers();
+            }
             self.pull();
             self.timers.schedule(now + ROUND, EngineTimer::Join);
             return;
         }
+        self.release_peers();
         self.yield_pending_claims(now);
         self.joining = None;
         self.liveness.mark_changed(&self.membership.me().name);

@@ -11,6 +11,7 @@
 mod absence;
 mod acceptance;
 mod api;
+mod awareness;
 mod ballots;
 mod channel;
 mod clones;
@@ -90,6 +91,7 @@ const BOOTSTRAP_PERIOD: Duration = Duration::from_secs(5);
 
 /// The gossip state machine of one node. It does no I/O: the caller feeds it datagrams and time,
 /// and collects the datagrams to send.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Engine {
     cluster: String,
     key: Ed25519KeyPair,
@@ -114,6 +116,8 @@ pub struct Engine {
     joining: Option<Joining>,
     /// Whether the join may end only after a peer has responded.
     needs_peer: bool,
+    /// Whether the first join has brought the records and ballots that rank the peers' claims.
+    has_released_peers: bool,
     absence: AbsenceTracker,
     /// Whether any records were restored from the cache at startup.
     restored: bool,
@@ -181,6 +185,7 @@ impl Engine {
             polls: Polls::default(),
             joining: None,
             needs_peer: false,
+            has_released_peers: false,
             absence: AbsenceTracker::default(),
             restored: false,
             joined_at: now,
@@ -283,6 +288,7 @@ impl Engine {
                     }
                     self.pull();
                     self.probe_random_unreachable();
+                    self.track_awareness(now);
                     self.review_claims(now);
                     // Jitter keeps nodes that started together from pulling at the same time.
                     let wait = PULL_INTERVAL.mul_f64(self.rng.random_range(0.5..1.5));

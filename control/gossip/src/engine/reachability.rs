@@ -15,6 +15,7 @@ impl Engine {
     /// each node whose reachability changed, it also records `now` as the time of that change.
     pub fn take_changed(&mut self, now: Duration) -> BTreeSet<String> {
         let changed = self.liveness.take_changed();
+        let mut has_new_outage = false;
         for name in &changed {
             let head = self.store.head(name);
             let unreachable = head.is_some_and(|held| !self.is_reachable(&held.record));
@@ -28,7 +29,11 @@ impl Engine {
             if let Some(at) = self.liveness.set_unreachable(name, unreachable, now) {
                 self.timers
                     .schedule(at, EngineTimer::ProbeUnreachable(name.clone(), now));
+                has_new_outage = true;
             }
+        }
+        if has_new_outage {
+            self.track_awareness(now);
         }
         changed
     }
@@ -76,7 +81,7 @@ impl Engine {
             silent_since,
             overdue,
             heard_from: self.liveness.source_address(name),
-            first_held: self.claim_history.first_seen(name).unwrap_or(0),
+            is_pending: self.are_peers_pending() && name != self.member().name,
             ages: self.claim_history.ages(&record, now),
             record,
         })

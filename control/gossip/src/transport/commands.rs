@@ -118,6 +118,7 @@ impl Gossip {
             refused: self.dropped_datagrams.clone(),
             records_refused: self.rejected_records.clone(),
             yielded: self.yielded.clone(),
+            awaits_first_peer: self.engine.awaits_first_peer(),
             has_left: self.engine.has_left(),
         }
     }

@@ -53,6 +53,8 @@ pub struct GossipStatus {
     /// The other node that uses the same name as this node. It is set only if this node has given
     /// up the name to that other node.
     pub yielded: Option<Member>,
+    /// Whether this node has a new prefix, and needs a peer's response before it may use it.
+    pub awaits_first_peer: bool,
     /// Whether this node has left the cluster.
     pub has_left: bool,
 }

@@ -90,7 +90,7 @@ impl Gossip {
             silent_since: snapshot.silent_since.map(|at| self.start + at),
             overdue: snapshot.overdue,
             heard_from: snapshot.heard_from,
-            first_held: snapshot.first_held,
+            is_pending: snapshot.is_pending,
             record: snapshot.record,
         }
     }

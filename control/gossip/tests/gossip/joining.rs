@@ -1,5 +1,7 @@
 //! Checks what a starting node knows when it stops waiting for its peers' records.
 
+use viaduct_gossip::{GossipMessage, NameHash};
+
 use crate::claims::{PREFIX, assert_owner, run_asserting_owner};
 use crate::net::{Faults, SimNetwork};
 use crate::{secs, seeds};
@@ -140,5 +142,83 @@ fn a_slow_clock_rejects_no_restarted_peer() {
         net.start(1, 0);
         net.run(secs(10));
         assert!(net.agree() && net.snapshot(0, 1).answers && !net.is_excluded(1));
+    }
+}
+
+/// The new node's seed is the liar or a witness. One voter may never reply.
+#[test]
+fn a_new_node_never_routes_to_a_backdated_claim() {
+    let (holder, liar, new) = (2, 4, 6);
+    let of = [(holder, PREFIX), (liar, PREFIX)];
+    for seed in 0..seeds(40) {
+        for (peer, mute, since) in [(0, None, 1), (liar, None, 0), (liar, Some(5), 1)] {
+            let mut net = SimNetwork::new(7, seed, Faults::default());
+            for node in 0..new {
+                net.start(node, 0);
+            }
+            net.claim(holder, PREFIX);
+            net.run(secs(100));
+            (net.ignores_disputes, net.ignores_queries) = (Some(liar), mute);
+            net.claim_since(liar, PREFIX, since);
+            net.run(secs(40));
+            net.start(new, peer);
+            // The liar's record arrives ahead of all others.
+            let lie = net.engine(liar).store().get(NameHash::of("node-4"));
+            let lie = GossipMessage::Records(vec![lie.expect("its own").signed.clone()]);
+            net.inject(liar, new, &lie);
+            let is_wrong = |net: &SimNetwork| match net.owner(new, &of) {
+                Some(owner) => owner != holder,
+                None => !net.is_joining(new),
+            };
+            assert!(!net.run_until(net.now + secs(4), is_wrong), "seed {seed}");
+            assert!(!net.is_joining(new));
+            // A restart with cached records keeps the route.
+            net.kill(new);
+            net.start(new, peer);
+            run_asserting_owner(&mut net, 10, &[new], &of, holder);
+        }
+    }
+}
+
+/// The join takes one round for the records, and three quiet ones.
+#[test]
+fn a_join_waits_only_for_ballots_that_do_not_arrive() {
+    for (is_contested, mute, rounds) in [(false, Some(3), 4), (true, None, 4), (true, Some(3), 12)]
+    {
+        let mut net = SimNetwork::new(5, 1, Faults::default());
+        net.claim(1, PREFIX);
+        for node in 0..4 {
+            net.start(node, 0);
+        }
+        net.run(secs(20));
+        if is_contested {
+            net.claim(2, PREFIX);
+        }
+        net.run(secs(5));
+        net.ignores_queries = mute;
+        net.start(4, 0);
+        net.run(secs(rounds) / 4);
+        assert!(!net.is_joining(4), "{is_contested}, {mute:?}");
+        assert_owner(&net, &[4], &[(1, PREFIX), (2, PREFIX)], 1, "at once");
+    }
+}
+
+/// Both claims are on probation at the restarted node, and the liar's name sorts first.
+#[test]
+fn a_restarted_node_that_has_missed_both_claims_follows_the_ballots() {
+    let (liar, holder, restarted) = (1, 2, 4);
+    for seed in 0..seeds(20) {
+        let mut net = crate::cluster(5, seed, Faults::default());
+        net.run(secs(10));
+        net.kill(restarted);
+        net.claim(holder, PREFIX);
+        net.run(secs(20));
+        net.ignores_disputes = Some(liar);
+        net.claim_since(liar, PREFIX, 1);
+        net.run(secs(5));
+        net.start(restarted, 0);
+        assert!(net.run_until(net.now + secs(4), |net| !net.is_joining(restarted)));
+        let of = [(holder, PREFIX), (liar, PREFIX)];
+        run_asserting_owner(&mut net, 40, &[restarted], &of, holder);
     }
 }

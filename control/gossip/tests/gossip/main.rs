@@ -2,6 +2,7 @@
 
 mod absence;
 mod claims;
+mod convergence;
 mod cost;
 mod disputes;
 mod hostile;

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use viaduct_config::derive_vtep_mac;
 use viaduct_encap::MacAddr;
-use viaduct_gossip::NetworkPart;
+use viaduct_gossip::{NetworkPart, identifier_age};
 
 use super::allowlist::Allowlist;
 use super::static_entries::{StaticNode, StaticReservations};
@@ -77,12 +77,14 @@ impl<'a> Merger<'a> {
         let has_chosen_mac = node.record.networks().iter().any(|it| {
             is_local(it.vni) && [it.mac, it.mac6] != [derive_vtep_mac(name, it.vni).0; 2]
         });
+        let networks = self.sources.networks.iter();
+        let mac_ages = networks.filter_map(|it| identifier_age(&node.ages, it.vni.get()));
         (
             node.overdue,
             has_chosen_mac,
             !listed.contains_key(name),
             listed.get(name).is_some_and(|it| it.has_copied_mac),
-            oldest_claim(node),
+            mac_ages.max().unwrap_or_else(|| oldest_claim(node)),
             name,
         )
     }

@@ -44,7 +44,8 @@ impl SimNetwork {
         let engine = self.nodes[observer].engine.as_ref().expect("it runs");
         let rank = |(node, prefix): &(usize, &str)| {
             let name = &self.nodes[*node].name;
-            let known = engine.node(name, self.clock(observer))?;
+            let known = engine.node(name, self.clock(observer));
+            let known = known.filter(|it| !it.is_pending)?;
             let age = known.ages.get(&(1, prefix.parse().expect("a prefix")))?;
             Some((known.overdue, *age, name.clone(), *node))
         };

@@ -72,6 +72,8 @@ pub struct SimNetwork {
     pub sides: Vec<u8>,
     /// A lying node, which ignores the ballots on its backdated claims.
     pub ignores_disputes: Option<usize>,
+    /// A node that never votes, like one of release 0.3.0.
+    pub ignores_queries: Option<usize>,
     nodes: Vec<SimNode>,
     wakes: BTreeSet<(Duration, usize)>,
     wake_of: Vec<Option<Duration>>,
@@ -116,11 +118,11 @@ pub fn content(node: usize, at: SocketAddr, change: u8) -> Announcement {
     }
 }
 
-fn is_ballot(datagram: &[u8]) -> bool {
+fn decode(datagram: &[u8]) -> Option<GossipMessage> {
     let mut cipher = DatagramCipher::new(KeyRing::new("simulated", &[[1; 32]]), [0; 16]);
     let mut datagram = datagram.to_vec();
     let message = (cipher.decrypt(&mut datagram)).and_then(|(_, it)| GossipMessage::from_bytes(it));
-    matches!(message, Ok(GossipMessage::ClaimBallot { .. }))
+    message.ok()
 }
 
 impl SimNetwork {
@@ -151,6 +153,7 @@ impl SimNetwork {
             detection: SwimTimings::default(),
             sides: vec![0; count],
             ignores_disputes: None,
+            ignores_queries: None,
             nodes,
             wakes: BTreeSet::new(),
             wake_of: vec![None; count],
@@ -530,7 +533,10 @@ impl SimNetwork {
                 self.flush(node);
             } else {
                 let (_, (from, to, mut bytes)) = self.in_flight.pop_first().expect("one");
-                let is_ignored = self.ignores_disputes == Some(to) && is_ballot(&bytes);
+                let is_ignored = self.ignores_disputes == Some(to)
+                    && matches!(decode(&bytes), Some(GossipMessage::ClaimBallot { .. }))
+                    || self.ignores_queries == Some(to)
+                        && matches!(decode(&bytes), Some(GossipMessage::ClaimQuery { .. }));
                 if self.sides[from] != self.sides[to] || is_ignored {
                     continue;
                 }
