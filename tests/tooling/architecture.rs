@@ -46,7 +46,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("api", ""),
     ("balancer", ""),
     ("bgp", ""),
-    ("cni", "netlink-client"),
+    ("cni", "mounts netlink-client"),
     ("config", ""),
     ("encap", ""),
     ("gossip", "mounts"),

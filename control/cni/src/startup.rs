@@ -4,8 +4,10 @@
 
 use std::cell::RefCell;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+
+use viaduct_mounts::state_files;
 
 const EXTENSION: &str = "starting";
 
@@ -37,17 +39,12 @@ impl StartupNote {
 
     /// Records what the agent waits for. A failure to write only makes messages less helpful.
     pub fn set(&self, reason: &str) {
-        let new = self.path.with_extension("starting-new");
-        let replace = || -> io::Result<File> {
-            let mut file = File::create(&new)?;
-            file.try_lock()?;
-            file.write_all(reason.as_bytes())?;
-            fs::rename(&new, &self.path)?;
-            Ok(file)
-        };
-        match replace() {
-            Ok(file) => drop(self.locked.replace(Some(file))),
-            Err(_) => drop(fs::remove_file(&new)),
+        let replaced = state_files::replace_with(&self.path, 0o644, |file| {
+            file.get_ref().try_lock()?;
+            file.write_all(reason.as_bytes())
+        });
+        if let Ok(file) = replaced {
+            self.locked.replace(Some(file));
         }
     }
 }

@@ -22,10 +22,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// # Errors
 /// Fails if either file cannot be written.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    replace_with(path, mode, |file| file.write_all(bytes))
+    replace_with(path, mode, |file| file.write_all(bytes)).map(drop)
 }
 
-/// Like [`replace`], with the content that `write` produces.
+/// Like [`replace`], with the content that `write` produces. Returns the file, open at its end.
 ///
 /// # Errors
 /// As for [`replace`].
@@ -33,7 +33,7 @@ pub fn replace_with(
     path: &Path,
     mode: u32,
     write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
-) -> io::Result<()> {
+) -> io::Result<File> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
     // The data may be secret, so the file has its mode before it has any.
@@ -43,14 +43,16 @@ pub fn replace_with(
         file.set_permissions(Permissions::from_mode(mode))?;
         let mut file = BufWriter::new(file);
         write(&mut file)?;
-        file.into_inner()?.sync_all()?;
-        fs::rename(&new, path)
+        let file = file.into_inner()?;
+        file.sync_all()?;
+        fs::rename(&new, path).map(|()| file)
     });
     // A partial file would keep the disk full.
-    replaced.inspect_err(|_| drop(fs::remove_file(&new)))?;
+    let file = replaced.inspect_err(|_| drop(fs::remove_file(&new)))?;
     // Sync the directory too, so that the rename survives a crash.
     let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
-    directory.map_or(Ok(()), |it| File::open(it)?.sync_all())
+    directory.map_or(Ok(()), |it| File::open(it)?.sync_all())?;
+    Ok(file)
 }
 
 /// Replaces a file that the process can do without for a while, and creates its directory.

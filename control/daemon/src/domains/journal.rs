@@ -12,7 +12,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::ops::DerefMut;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -20,9 +20,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use viaduct_ir::{NameScope, ResolvedName};
 use viaduct_model::ObjectName;
+use viaduct_mounts::state_files;
 use viaduct_policy::domains::LearnedAddress;
 
-use crate::util::files::{set_aside, with_suffix};
+use crate::util::files::set_aside;
 
 const HEADER: &str = "{\"version\":1}\n";
 const SCOPED_VERSION: u32 = 2;
@@ -108,15 +109,25 @@ fn decode(line: &str) -> Option<Record> {
     Some((pod, learned))
 }
 
-/// Does the slow part of a rewrite, during which records can be appended.
-pub(super) fn write_new(path: &Path, records: &[Record]) -> io::Result<File> {
-    let mut options = File::options();
-    let mut file = (options.write(true).create(true).truncate(true).mode(0o600)).open(path)?;
-    file.write_all(HEADER.as_bytes())?;
-    for chunk in records.chunks(SLACK) {
-        file.write_all(encode(chunk).as_bytes())?;
-    }
-    Ok(file)
+/// Replaces the file at `path` with `records`. Records can be appended to the journal meanwhile,
+/// because `lock` is called only to add those, and the journal then stays locked.
+pub(super) fn rewrite<L: DerefMut<Target: AsMut<Journal>>>(
+    path: &Path,
+    records: &[Record],
+    lock: impl Fn() -> L,
+) {
+    let mut locked = None;
+    let file = state_files::replace_with(path, 0o600, |file| {
+        file.write_all(HEADER.as_bytes())?;
+        for chunk in records.chunks(SLACK) {
+            file.write_all(encode(chunk).as_bytes())?;
+        }
+        let appended = locked.insert(lock()).as_mut().appended.take();
+        file.write_all(appended.unwrap_or_default().as_bytes())
+    });
+    let mut locked = locked.unwrap_or_else(lock);
+    let journal = locked.as_mut();
+    (journal.file, journal.appended) = (Some(file), None);
 }
 
 impl Journal {
@@ -170,7 +181,7 @@ impl Journal {
     }
 
     /// Records that the agent runs. If the file is incomplete, or has far more than `count` lines,
-    /// begins a rewrite, and returns the path for [`write_new`].
+    /// begins a rewrite, and returns the path for [`rewrite`].
     pub(super) fn check(&mut self, count: usize) -> Option<PathBuf> {
         if let Some(Ok(file)) = &self.file
             && self.lines <= 2 * count + SLACK
@@ -182,17 +193,7 @@ impl Journal {
         }
         self.is_outdated = false;
         (self.lines, self.appended) = (count, Some(String::new()));
-        Some(with_suffix(&self.path, "new"))
-    }
-
-    /// Completes the result of [`write_new`], and puts it in place.
-    pub(super) fn finish_rewrite(&mut self, new: io::Result<File>) {
-        let (appended, path) = (self.appended.take(), with_suffix(&self.path, "new"));
-        let replaced = new.and_then(|mut file| {
-            file.write_all(appended.unwrap_or_default().as_bytes())?;
-            fs::rename(&path, &self.path).map(|()| file)
-        });
-        self.file = Some(replaced.inspect_err(|_| drop(fs::remove_file(&path))));
+        Some(self.path.clone())
     }
 
     pub(super) fn problem(&self) -> Option<String> {
@@ -206,7 +207,10 @@ impl Journal {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use super::*;
+    use crate::util::files::with_suffix;
 
     const FIXTURE: &str = include_str!("../../../../tests/compat/version-1.domains");
 
@@ -230,9 +234,11 @@ mod tests {
         let mut journal = Journal::new(directory.path().join("a.domains"));
         fs::write(&journal.path, format!("{FIXTURE}[\"shop\",\"we")).expect("a file");
         let (records, _) = journal.read();
-        let new = write_new(&journal.check(1).expect("a rewrite"), &records[..1]);
+        let path = journal.check(1).expect("a rewrite");
         journal.append(&records[1..]);
-        journal.finish_rewrite(new);
+        let shared = Mutex::new(Box::new(journal));
+        rewrite(&path, &records[..1], || shared.lock().expect("a lock"));
+        let journal = shared.into_inner().expect("a lock");
         assert_eq!(fs::read_to_string(&journal.path).expect("a file"), FIXTURE);
 
         fs::write(&journal.path, FIXTURE.replace(":1}", ":2}")).expect("a file");

@@ -12,7 +12,7 @@ use viaduct_model::ObjectName;
 use viaduct_nftables::{LiveSets, NftError};
 use viaduct_policy::domains::{DomainLists, LearnedAddresses, Limits};
 
-use super::journal::{Journal, unix_seconds, write_new};
+use super::journal::{Journal, rewrite, unix_seconds};
 
 pub(super) fn now() -> u64 {
     unix_seconds(SystemTime::now())
@@ -38,6 +38,12 @@ pub(super) struct State {
     pub(super) journal: Journal,
     /// The error of the last transaction, if it failed.
     pub(super) failure: Option<NftError>,
+}
+
+impl AsMut<Journal> for State {
+    fn as_mut(&mut self) -> &mut Journal {
+        &mut self.journal
+    }
 }
 
 impl Store {
@@ -153,8 +159,7 @@ impl Store {
             .flat_map(|(pod, ..)| learned.of_pod(pod, None).map(|it| (pod.clone(), it)))
             .collect();
         drop(state);
-        let new = write_new(&path, &records);
-        self.lock().journal.finish_rewrite(new);
+        rewrite(&path, &records, || self.lock());
     }
 }
 

@@ -5,7 +5,7 @@
 //! changes. A write therefore costs only as much as the change. The file is compacted when the log
 //! outgrows the snapshot.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -260,14 +260,14 @@ impl CacheFile {
         } else {
             VERSION
         };
-        state_files::replace_with(&self.file, 0o600, |file| {
+        let open = state_files::replace_with(&self.file, 0o600, |file| {
             write_line(file, &TaggedLine("Version", version))?;
             write_versions(file, &VersionsByWatch::new(), &self.versions)?;
             write_diff(file, &Cluster::default(), cluster, at)
         })?;
-        let whole = fs::metadata(&self.file)?.len();
+        let whole = open.metadata()?.len();
         self.current = Some(OpenCache {
-            open: OpenOptions::new().append(true).open(&self.file)?,
+            open,
             cluster: cluster.clone(),
             versions: self.versions.clone(),
             snapshot_bytes: usize::try_from(whole).unwrap_or(usize::MAX),
