@@ -31,8 +31,8 @@ impl Counter {
 
 /// One worker's counters for one interface.
 ///
-/// Drops and punts are counted at the ingress port, even after a hand-off to another worker. Summed
-/// over all ports and workers, received + originated = sent + punted + dropped.
+/// Drops and punts are counted at the ingress interface, even after a hand-off to another worker.
+/// Summed over all interfaces and workers, received + originated = sent + punted + dropped.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct InterfaceCounters {

@@ -49,7 +49,7 @@ reasons! {
     UnknownVtep "unknown-vtep" "The inner source does not belong to the sending node.",
     NotLocal "not-local" "The encapsulated packet's destination is not a pod of this node.",
     CongestionMarked "congestion-marked" "The underlay marked congestion on a packet that is not ECN-capable (RFC 6040).",
-    UnknownPort "unknown-port" "The packet's ingress or egress interface has just been removed.",
+    UnknownInterface "unknown-port" "The packet's ingress or egress interface has just been removed.",
     ExceptionOverload "exception-overload" "More packets needed exception handling than a worker processes in one iteration.",
     NoFrame "no-frame" "No free frame was left for a fragment, or for a packet that another worker handed over.",
     HandoffFull "handoff-full" "The queue to the worker that transmits on the egress interface was full.",

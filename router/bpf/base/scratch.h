@@ -60,7 +60,7 @@ struct scratch {
 	} tunnel;
 	// For xdp_known_flows.h.
 	struct {
-		__u32 src_id, vni; // the ingress port, and its packet's network
+		__u32 src_id, vni; // the ingress interface, and its packet's network
 		__u32 slot; // of the worker's socket in `xsks`
 		__u8 stage; // for a flow that goes to the worker; 0 for memif
 		bool may_be_gso;
@@ -71,7 +71,7 @@ struct scratch {
 	// The next three fields are for nat.h.
 	struct flow_tuple nat_tuple; // the packet's tuple after NAT
 	__u32 wire_len; // from `measure_segments`
-	__u32 target; // a port ID, an ifindex or a next hop ID; see `enum nat_action`
+	__u32 target; // an interface ID, an ifindex or a next hop ID; see `enum nat_action`
 	// As in `struct flow_entry`, for nat_offload.h.
 	struct {
 		__u32 in_ifindex, out_ifindex, is_reply, generation;

@@ -22,7 +22,7 @@ volatile const __u32 native_routing = 0;
 
 // The ID of the first configured network, which has a kernel fallback.
 #define DEFAULT_NETWORK 0
-// The port ID of the underlay interface.
+// The ID of the underlay interface.
 #define UNDERLAY_INTERFACE 0
 
 // A pod interface, or the underlay interface. The underlay has no network and no pod MAC.
@@ -72,9 +72,9 @@ struct prefix_lengths {
 	struct prefix_length_entry entries[MAX_PREFIX_LENGTHS];
 };
 
-// Maps an ifindex to a port ID.
+// Maps an ifindex to an interface ID.
 DEFINE_MAP_NO_PREALLOC(links, BPF_MAP_TYPE_HASH, MAX_INTERFACES, __u32, __u32);
-// Maps a local pod's address to its port ID.
+// Maps a local pod's address to its interface ID.
 DEFINE_MAP_NO_PREALLOC(locals, BPF_MAP_TYPE_HASH, 65536, struct local_address_key, __u32);
 // Maps a remote prefix, per network ID, to a next hop ID. A longest-prefix match takes one lookup
 // per prefix length in use, and clusters use one or two.
@@ -93,7 +93,7 @@ DEFINE_MAP_NO_PREALLOC(ecmp_paths, BPF_MAP_TYPE_HASH, 131072, struct ecmp_path_k
 
 enum route_type {
 	ROUTE_NONE,
-	ROUTE_LOCAL, // a pod on this node; `id` is its port ID
+	ROUTE_LOCAL, // a pod on this node; `id` is its interface ID
 	ROUTE_REMOTE, // a prefix of another node; `id` is the next hop ID
 };
 
@@ -152,7 +152,7 @@ static __always_inline const struct fast_path_generation *current_generation(voi
 	return lookup_first(&generation);
 }
 
-// An entry of `ports` with its ID. `port` is NULL if the lookup failed.
+// An entry of `ports` with its ID. `entry` is NULL if the lookup failed.
 struct interface_ref {
 	__u32 id;
 	struct pod_interface *entry;
@@ -173,7 +173,8 @@ static __always_inline struct interface_ref lookup_interface_by_ifindex(__u32 if
 	return id ? lookup_interface(*id) : none;
 }
 
-// Returns the port of the ingress interface. A per-CPU cache of port IDs avoids the hash lookup.
+// Returns the entry of the ingress interface. A per-CPU cache of interface IDs avoids the hash
+// lookup.
 static __always_inline struct interface_ref lookup_ingress_interface(struct scratch *scratch, __u32 ifindex)
 {
 	__u16 *hint = &scratch->interface_ids[ifindex % INTERFACE_ID_HINTS];

@@ -108,7 +108,7 @@ __noinline int load_request(struct __sk_buff *skb)
 	return true;
 }
 
-// Returns whether the loaded packet has its port's own source, and no capture wants it.
+// Returns whether the loaded packet has its interface's own source, and no capture wants it.
 __noinline int may_skip_veth(void)
 {
 	const struct sample_filter *filter = active_filter();

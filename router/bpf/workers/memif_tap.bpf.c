@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Steers between a pod's interface and the TAP device of its memif port
+// Steers between a pod's interface and the TAP device of its memif endpoint
 // (router/src/memif/ordinary_path.rs). It runs at the ingress of both, inside the pod, and so
 // enforces nothing.
 #include <linux/errno.h>
@@ -9,7 +9,7 @@
 #include "../base/maps.h"
 #include "../base/parse.h"
 
-// Must match router/src/memif/port.rs.
+// Must match router/src/memif/endpoint.rs.
 enum table { TCP_PORTS, UDP_PORTS, SCTP_PORTS, PROTOCOLS, TABLES };
 
 // Must match router/src/bpf/memif.rs.

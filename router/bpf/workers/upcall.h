@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
 // The upcall veth: one veth pair per worker, between the tc programs and the worker's AF_XDP
-// socket. The source MAC of each frame holds the port ID of its ingress or egress interface.
+// socket. The source MAC of each frame holds the ID of its ingress or egress interface.
 //
 // Interfaces share the veth's slots by a quota per round. A round ends when the worker has received
 // everything that was queued when the round began. The queue therefore holds the packets of at most
@@ -37,7 +37,7 @@ struct upcall_mac {
 #define UPCALL_OWN_MAC 1 // the original source MAC was the pod's own
 #define UPCALL_FOLLOWER 2 // see flow_handover.h
 #define UPCALL_AWAITED 4 // the follower or fragment is counted in `followers_queued`
-#define UPCALL_REINJECTED 8 // the port is the ingress interface (admission.h)
+#define UPCALL_REINJECTED 8 // the ID is that of the ingress interface (admission.h)
 
 static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 {
@@ -88,7 +88,8 @@ struct upcall_usage {
 
 // Indexed by worker.
 DEFINE_ARRAY(upcall_usage, MAX_WORKERS, struct upcall_usage);
-// Indexed by worker * MAX_INTERFACES + port ID. The loader sizes it for the actual number of workers.
+// Indexed by worker * MAX_INTERFACES + interface ID. The loader sizes it for the actual number of
+// workers.
 DEFINE_ARRAY(upcall_shares, MAX_WORKERS * MAX_INTERFACES, struct slot_usage);
 
 // Resets the usage if a new round has begun. CPUs that race here may lose some of their counts.

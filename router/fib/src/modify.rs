@@ -233,7 +233,7 @@ impl Fib {
 
     fn require_interface(&self, id: InterfaceId) -> Result<&InterfaceEntry, FibUpdateError> {
         self.interface_entry(id)
-            .ok_or(FibUpdateError::UnknownPort(id))
+            .ok_or(FibUpdateError::UnknownInterface(id))
     }
 
     fn require_next_hop(&self, id: TunnelId) -> Result<&NextHopEntry, FibUpdateError> {

@@ -112,7 +112,7 @@ pub enum FibUpdateError {
     UnknownNetwork(NetworkId),
     /// The update refers to a pod interface that does not exist.
     #[error("{0} is unknown: add it first")]
-    UnknownPort(InterfaceId),
+    UnknownInterface(InterfaceId),
     /// The update refers to a next hop that does not exist.
     #[error("{0} is unknown: add its next hop first")]
     UnknownTunnel(TunnelId),

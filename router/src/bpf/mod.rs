@@ -93,7 +93,7 @@ use self::udp_flows::UdpFlows;
 use crate::error::RouterError;
 use crate::pins::{owner, remove_unused};
 
-/// The number of port IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.
+/// The number of interface IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.
 const MAX_INTERFACES: u32 = 4096;
 
 /// The number of next hop IDs that the maps can hold. Must match `router/bpf/forward/fib.h`.

@@ -40,7 +40,7 @@ pub struct BpfVerdictCounts {
     /// interface. These packets are passed to the kernel, which drops them.
     pub foreign_mac: u64,
     /// Packets from a worker that were dropped because the target interface was gone.
-    pub port_gone: u64,
+    pub interface_gone: u64,
     /// The number of packets that were dropped on their way to a pod that a network policy
     /// isolates, because the nftables policy rules had not evaluated those packets.
     pub unjudged: u64,
@@ -70,7 +70,7 @@ impl BpfDatapath {
             vlan_tagged: n(9),
             malformed: n(10),
             foreign_mac: n(11),
-            port_gone: n(12),
+            interface_gone: n(12),
             unjudged: n(13),
             awaits_conntrack: n(14),
         }

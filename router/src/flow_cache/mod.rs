@@ -2,7 +2,8 @@
 //!
 //! A *plain* packet is TCP or UDP, with no IP options or extension headers, and not a fragment. For
 //! such a packet, the stages of [`forward`](crate::forward) depend only on the fields in its key.
-//! The cache stores their result, an egress port and a header, so one lookup replaces them all.
+//! The cache stores their result, an egress interface and a header, so one lookup replaces them
+//! all.
 //!
 //! Lengths, checksums and the TTL are still checked for each packet. A packet that fails a check,
 //! or is not plain, runs through the stages, which produce the verdict.
@@ -211,7 +212,7 @@ impl FlowCache<FlowCacheEntry> {
         FlowLookup { hash, index }
     }
 
-    /// Applies the cached forwarding decision to a packet, and returns the port ID of the egress
+    /// Applies the cached forwarding decision to a packet, and returns the ID of the egress
     /// interface. Returns `None` and leaves the packet unchanged if the flow is not cached, or if
     /// the packet needs full, uncached processing.
     #[inline(always)]

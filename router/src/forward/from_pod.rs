@@ -19,7 +19,7 @@ pub(super) fn decide(
     frame: &mut Frame<'_>,
     ingress: InterfaceId,
 ) -> StageResult<ForwardingDecision> {
-    let interface = fib.interface(ingress).ok_or(DropReason::UnknownPort)?;
+    let interface = fib.interface(ingress).ok_or(DropReason::UnknownInterface)?;
     let header = pull_ethernet(frame)?;
     if header.source != interface.mac {
         return Err(DropReason::SpoofedMac.into());

@@ -59,7 +59,7 @@ fn deliver<V: IpVersionMarker>(
     let Some(egress) = fib.local(network_id, inner.ip.dst) else {
         return Err(miss(network_id, DropReason::NotLocal));
     };
-    let interface = fib.interface(egress).ok_or(DropReason::UnknownPort)?;
+    let interface = fib.interface(egress).ok_or(DropReason::UnknownInterface)?;
     if interface.policy_enforced && !state.is_admitted {
         return Err(miss(network_id, DropReason::NotLocal));
     }

@@ -154,7 +154,7 @@ pub struct Pipeline<'a, S> {
     _side: PhantomData<S>,
 }
 
-/// Creates a pipeline for frames from the pod on port `ingress`.
+/// Creates a pipeline for frames from the pod on interface `ingress`.
 pub fn pod_pipeline<'a>(
     fib: &'a Fib,
     state: &'a mut WorkerState,

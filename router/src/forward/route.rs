@@ -26,7 +26,7 @@ pub(super) fn route<'a>(
     is_admitted: bool,
 ) -> StageResult<EgressPath<'a>> {
     if let Some(id) = fib.local(inner.network, inner.ip.dst) {
-        let interface = fib.interface(id).ok_or(DropReason::UnknownPort)?;
+        let interface = fib.interface(id).ok_or(DropReason::UnknownInterface)?;
         if interface.policy_enforced && !is_admitted {
             return Err(miss(inner.network, DropReason::NoRoute));
         }

@@ -16,8 +16,8 @@ use viaduct_encap::layout::over_v4;
 use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
+use super::endpoint::MemifEndpoint;
 use super::flow_id::{FlowId, PlainPacket, steady_ipv4};
-use super::port::MemifEndpoint;
 use crate::bpf::{LeaseProgram, LeaseRequest};
 use crate::flow_cache::{
     CacheEntry, FlowCacheEntry, FlowCacheKey, ForwardingDecision, IngressSide, WAYS, first_match,
@@ -96,7 +96,7 @@ struct Set {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Egress {
     pub(crate) interface: InterfaceId,
-    /// The index of the worker's ring to that port's client, or [`Self::NO_RING`].
+    /// The index of the worker's ring to that interface's client, or [`Self::NO_RING`].
     pub(crate) ring: u8,
 }
 
@@ -130,7 +130,7 @@ pub(crate) struct Leases {
     /// The last result of [`LeaseProgram::inputs`], and the number of its changes.
     inputs: Option<u32>,
     generation: u32,
-    /// The version of the worker's routes and ports.
+    /// The version of the worker's routes and interfaces.
     epoch: u64,
     /// The generation of the shortcuts, which follows both. It is odd, so no zeroed one has it.
     stamp: u32,

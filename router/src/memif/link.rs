@@ -15,11 +15,11 @@ use viaduct_encap::ethernet::{self, Ethernet};
 use viaduct_encap::flow::flow_hash;
 use viaduct_encap::{Fragments, IpPacket};
 
+use super::endpoint::EndpointState;
 use super::flow_id::PlainPacket;
 use super::interrupt::Interrupter;
 use super::leases::Leases;
 use super::neighbour;
-use super::port::EndpointState;
 use super::ring::Ring;
 use crate::drop_reason::DropReason;
 use crate::flow_cache::UDP;
@@ -57,18 +57,18 @@ impl Connection {
 #[derive(Debug)]
 pub(crate) struct LinkInbox {
     pub(crate) links: ArrayQueue<MemifLink>,
-    /// An epoll set of the links' files. A TAP queue's event has its port ID, and an interrupt's has
-    /// no valid one.
+    /// An epoll set of the links' files. A TAP queue's event has its interface ID, and an
+    /// interrupt's has no valid one.
     pub(crate) events: OwnedFd,
     pub(super) sleeper: Arc<Sleeper>,
 }
 
 impl LinkInbox {
-    pub(crate) fn new(ports: usize, sleeper: Arc<Sleeper>) -> io::Result<Self> {
+    pub(crate) fn new(interfaces: usize, sleeper: Arc<Sleeper>) -> io::Result<Self> {
         let events = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         sleeper.watch(events.as_raw_fd())?;
         Ok(Self {
-            links: ArrayQueue::new(ports),
+            links: ArrayQueue::new(interfaces),
             events,
             sleeper,
         })
@@ -82,7 +82,7 @@ pub(crate) struct MemifLink {
 }
 
 impl MemifLink {
-    /// Returns the link to its port's thread, because closing and unmapping take time.
+    /// Returns the link to its endpoint's thread, because closing and unmapping take time.
     pub(crate) fn give_back(mut self) {
         self.sender.flush();
         // The channel has room for all links.
@@ -223,7 +223,7 @@ impl MemifSender {
         if self.interface.is_underlay() {
             return true;
         }
-        // The port ID may belong to another pod already.
+        // The interface ID may belong to another pod already.
         frame.first_chunk() == Some(&self.interface.config.mac.0)
             && match PlainPacket::parse(frame, 0) {
                 Some(PlainPacket { flow, .. }) => {
@@ -270,7 +270,7 @@ impl MemifSender {
         let (ring, _) = self
             .rings
             .get_mut(usize::from(ring))
-            .ok_or(DropReason::UnknownPort)?;
+            .ok_or(DropReason::UnknownInterface)?;
         if usize::from(ring.available()) < super::ring::MAX_CHAIN {
             self.connection.acquire(ring);
         }

@@ -3,7 +3,7 @@
 //! This is version 2.0 of the protocol of VPP and DPDK, in Ethernet or IP mode. The agent is the
 //! server, and trusts nothing that the client sends or shares.
 //!
-//! - `server` runs one thread per port, which accepts a client and checks its `handshake`
+//! - `server` runs one thread per endpoint, which accepts a client and checks its `handshake`
 //!   against the node's `budget`.
 //! - Each worker gets a `link` with its share of the `ring`s. A flow's hash selects its ring, and
 //!   other workers hand its packets to that ring's worker.
@@ -12,6 +12,7 @@
 
 mod budget;
 mod client;
+mod endpoint;
 mod flow_id;
 mod handshake;
 mod interrupt;
@@ -20,7 +21,6 @@ mod link;
 mod message;
 mod neighbour;
 mod ordinary_path;
-mod port;
 mod region;
 mod reserved_ports;
 mod ring;
@@ -29,11 +29,11 @@ mod server;
 mod tests;
 
 pub use self::client::{Client, ClientOptions};
+pub use self::endpoint::{MemifEndpoint, MemifStatus};
 pub(crate) use self::leases::{Egress, Leases};
 pub(crate) use self::link::{LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 pub use self::message::Message;
 pub(crate) use self::neighbour::answer_neighbour_request;
-pub use self::port::{MemifEndpoint, MemifStatus};
 pub(crate) use self::ring::Ring;
 pub(crate) use self::server::MemifServer;
 pub use self::server::SOCKET_NAME;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use viaduct_encap::checksum;
 
-use super::port::MemifEndpoint;
+use super::endpoint::MemifEndpoint;
 use crate::frame::Frame;
 
 /// The EtherType, and the fixed part of a request for an IPv4 address.

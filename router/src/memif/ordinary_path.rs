@@ -1,4 +1,4 @@
-//! Joins a memif port to the pod's veth, through a TAP device in the pod's network namespace.
+//! Joins a memif endpoint to the pod's veth, through a TAP device in the pod's network namespace.
 //!
 //! A frame that a worker writes leaves the pod like one from a socket, so every protection and
 //! feature applies to it. `router/bpf/workers/memif_tap.bpf.c` steers both directions. All of this
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
 
-use super::port::{EndpointState, MemifEndpoint};
+use super::endpoint::{EndpointState, MemifEndpoint};
 use crate::bpf::{MapGauge, load_memif_steering};
 use crate::clsact::{self, TcDirection, TcFilter};
 use crate::netlink::link;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, openat};
 
-use super::port::MemifEndpoint;
+use super::endpoint::MemifEndpoint;
 use crate::sys;
 
 const RESERVED: &str = "sys/net/ipv4/ip_local_reserved_ports";

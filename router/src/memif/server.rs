@@ -1,6 +1,7 @@
 //! Listens in each memif pod's network namespace, and hands its client's rings to the workers.
 //!
-//! Each port has a thread, which nothing waits for. So a client can stall only its own port.
+//! Each endpoint has a thread, which nothing waits for. So a client can stall only its own
+//! endpoint.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,13 +21,13 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use viaduct_fib::InterfaceId;
 
 use super::budget::Budget;
+use super::endpoint::{EndpointState, MemifEndpoint, MemifStatus};
 use super::handshake::{Disconnect, HELLO, Handshake};
 use super::interrupt::{Interrupter, is_eventfd};
 use super::leases::Leases;
 use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 use super::message::Message;
 use super::ordinary_path::{self, OrdinaryPath};
-use super::port::{EndpointState, MemifEndpoint, MemifStatus};
 use super::reserved_ports::ReservedPorts;
 use crate::bpf::LeaseProgram;
 use crate::netns::on_temporary_thread;
@@ -40,7 +41,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How often the namespace, the drop counter and the workers' verdict on the rings are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The resources that all ports share.
+/// The resources that all endpoints share.
 struct Node {
     budget: Budget,
     inboxes: Vec<Arc<LinkInbox>>,
@@ -48,7 +49,7 @@ struct Node {
     programs: Result<Vec<Arc<LeaseProgram>>, String>,
 }
 
-/// Stops a port's thread when it is dropped.
+/// Stops an endpoint's thread when it is dropped.
 struct InterfaceHandle {
     state: Arc<EndpointState>,
     stop: Option<Arc<OwnedFd>>,
@@ -64,7 +65,7 @@ impl Drop for InterfaceHandle {
     }
 }
 
-/// A node's memif ports.
+/// A node's memif endpoints.
 pub(crate) struct MemifServer {
     node: Arc<Node>,
     interfaces: BTreeMap<InterfaceId, InterfaceHandle>,
@@ -171,7 +172,7 @@ impl InterfaceThread {
                 return;
             };
             self.interface.lock().listening = false;
-            // The port's previous thread may still be closing its socket.
+            // The endpoint's previous thread may still be closing its socket.
             if attempt > 4 || error.kind() != ErrorKind::AddrInUse {
                 let namespace = self.interface.config.namespace.display();
                 self.interface.lock().error = Some(format!(
@@ -184,7 +185,7 @@ impl InterfaceThread {
         }
     }
 
-    /// Waits for a readable socket, and returns which are. Fails if the port has been removed.
+    /// Waits for a readable socket, and returns which are. Fails if the endpoint has been removed.
     fn wait<const N: usize>(
         &self,
         sockets: [&Socket; N],
@@ -231,7 +232,7 @@ impl InterfaceThread {
         })
     }
 
-    /// Fails once the namespace has lost its name, because the port would keep it alive.
+    /// Fails once the namespace has lost its name, because the endpoint would keep it alive.
     fn check_namespace(&self) -> io::Result<()> {
         let (named, own) = (
             stat(&self.interface.config.namespace)?,
@@ -262,7 +263,7 @@ impl InterfaceThread {
             };
             self.disconnect(client, end);
         }
-        // The port's next thread waits for the socket, so it reserves its ports after this.
+        // The endpoint's next thread waits for the socket, so it reserves its ports after this.
         if self.interface.is_withdrawn.load(Relaxed) {
             listener.reserved.release()?;
         }
@@ -343,7 +344,8 @@ impl InterfaceThread {
             })
     }
 
-    /// Spreads the rings over the workers. Each gets a link, so that it recognises the port's packets.
+    /// Spreads the rings over the workers. Each gets a link, so that it recognises the endpoint's
+    /// packets.
     fn start_links(
         &self,
         listener: &Listener,

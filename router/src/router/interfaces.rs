@@ -24,7 +24,7 @@ pub(super) const fn unused_programs(options: &RouterOptions) -> &'static [&'stat
 }
 
 impl Router {
-    /// Attaches an interface to the datapath under the ID `port`. `pod` must be `None` if the
+    /// Attaches an interface to the datapath under the ID `endpoint`. `pod` must be `None` if the
     /// interface is the underlay interface.
     ///
     /// With XDP, this also binds an AF_XDP socket to each queue and gives it to a worker. An
@@ -40,7 +40,7 @@ impl Router {
         ifindex: u32,
         pod: Option<PodAttachment>,
     ) -> Result<AttachedInterface, RouterError> {
-        // Process late worker replies first, because one of them may free this port.
+        // Process late worker replies first, because one of them may free this interface.
         self.workers.process_pending();
         self.check_free(endpoint, interface, ifindex)?;
         let wants_sockets = match &pod {
@@ -108,7 +108,7 @@ impl Router {
         }
     }
 
-    /// If `port` is the underlay, starts steering pods' packets to the workers.
+    /// If `interface` is the underlay, starts steering pods' packets to the workers.
     pub(super) fn steer_pods_if_underlay(
         &mut self,
         interface: InterfaceId,
@@ -130,7 +130,7 @@ impl Router {
     ) -> Result<(), RouterError> {
         let mut held = self.workers.iter();
         let held = held.find_map(|worker| worker.busy_reason(endpoint, ifindex));
-        // The last port ID is reserved for the upcall veth.
+        // The last interface ID is reserved for the upcall veth.
         let interfaces = self.interfaces.get(..=self.options.max_pods);
         let why = match interfaces.unwrap_or_default().get(usize::from(endpoint.0)) {
             Some(None) => match held {
@@ -345,7 +345,7 @@ impl Router {
     /// Detaching the underlay interface also steers all pods' packets to the kernel.
     ///
     /// # Errors
-    /// Fails if the pods' packets cannot be steered to the kernel. The port is still detached.
+    /// Fails if the pods' packets cannot be steered to the kernel. The interface is still detached.
     pub fn detach(&mut self, interface: InterfaceId) -> Result<(), RouterError> {
         let Some(attached) = self
             .interfaces
@@ -367,7 +367,8 @@ impl Router {
     }
 
     pub(super) fn unregister(&mut self, interface: InterfaceId, attached: &AttachedInterface) {
-        // The tc program drops anything that workers still send to this port over the upcall veth.
+        // The tc program drops anything that workers still send to this interface over the upcall
+        // veth.
         let unlinked = self.programs.fast_path.unset_link(interface);
         drop(unlinked);
         self.programs.remove_device(attached.ifindex);

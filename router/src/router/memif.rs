@@ -1,4 +1,4 @@
-//! The control plane's API to the memif ports.
+//! The control plane's API to the memif endpoints.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ impl Router {
         });
     }
 
-    /// Opens these memif ports, and closes all others. A changed port loses its client.
+    /// Opens these memif endpoints, and closes all others. A changed endpoint loses its client.
     pub fn set_memif_ports(&mut self, mut interfaces: Vec<MemifEndpoint>) {
         interfaces.extend(self.stand_in());
         if let Some(server) = &mut self.memif {
@@ -27,7 +27,7 @@ impl Router {
         }
     }
 
-    /// Returns the state of an interface's memif port, if it has one.
+    /// Returns the state of an interface's memif endpoint, if it has one.
     pub fn memif_status(&self, interface: InterfaceId) -> Option<MemifStatus> {
         self.memif.as_ref()?.status(interface)
     }

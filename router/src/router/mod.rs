@@ -56,8 +56,8 @@ pub struct Router {
     /// The worker threads.
     pub workers: WorkerPool,
     interfaces: Vec<Option<AttachedInterface>>,
-    /// The AF_XDP sockets of each attached interface, indexed by port ID. The sockets stay open
-    /// until their interface is unregistered.
+    /// The AF_XDP sockets of each attached interface, indexed by interface ID. The sockets stay
+    /// open until their interface is unregistered.
     sockets: Vec<Vec<RawFd>>,
     /// How long to wait for an interface that is still busy because its previous user has only just
     /// released it.
@@ -84,9 +84,9 @@ impl Router {
     ) -> Result<Self, RouterError> {
         options.check()?;
         options.resolve();
-        let ports = options.interface_ids();
+        let interfaces = options.interface_ids();
         let load = BpfLoadOptions {
-            slots: first_xsk_slot(InterfaceId(u16::try_from(ports).unwrap_or(u16::MAX))),
+            slots: first_xsk_slot(InterfaceId(u16::try_from(interfaces).unwrap_or(u16::MAX))),
             workers: u32::try_from(options.workers).unwrap_or(u32::MAX),
             heartbeat_timeout: options.heartbeat_timeout,
             features: BpfFeatures {
@@ -110,14 +110,14 @@ impl Router {
         programs.clsact = options.clsact || !has_tcx();
         let mut router = Self {
             workers: WorkerPool::new(&options)?,
-            interfaces: vec![None; ports],
-            sockets: vec![Vec::new(); ports],
+            interfaces: vec![None; interfaces],
+            sockets: vec![Vec::new(); interfaces],
             programs,
             options,
             busy_timeout: STARTUP_BUSY_TIMEOUT,
             vxlan_devices: [None; 2],
             gateway_devices: [None; 2],
-            retired: RetiredCounters::new(ports),
+            retired: RetiredCounters::new(interfaces),
             upcalls: UpcallVeths::default(),
             memif: None,
         };
@@ -197,8 +197,8 @@ impl Router {
         self.programs.fast_path.apply(update).and(native)
     }
 
-    /// Returns the state of the interface `port`, or `None` if that interface is not attached to
-    /// the datapath.
+    /// Returns the state of the interface `interface`, or `None` if that interface is not attached
+    /// to the datapath.
     pub fn attached(&self, interface: InterfaceId) -> Option<&AttachedInterface> {
         self.interfaces.get(usize::from(interface.0))?.as_ref()
     }

@@ -96,7 +96,7 @@ impl RouterOptions {
         }
     }
 
-    /// Returns the number of port IDs: the pods', the underlay's and the upcall veth's.
+    /// Returns the number of interface IDs: the pods', the underlay's and the upcall veth's.
     pub(super) const fn interface_ids(&self) -> usize {
         self.max_pods + 2
     }

@@ -11,7 +11,7 @@ use crate::counters::{InterfaceTotals, SocketTotals};
 use crate::observer::Observer;
 use crate::xsk::statistics;
 
-/// A port ID's counters at the time when it was last released for reuse.
+/// An interface ID's counters at the time when it was last released for reuse.
 #[derive(Clone, Default)]
 struct Baseline {
     workers: InterfaceTotals,
@@ -22,16 +22,16 @@ struct Baseline {
     generation: u32,
 }
 
-/// The counters of removed interfaces, by port ID.
+/// The counters of removed interfaces, by interface ID.
 pub struct RetiredCounters(Vec<Baseline>);
 
 impl RetiredCounters {
-    pub(super) fn new(ports: usize) -> Self {
-        Self(vec![Baseline::default(); ports])
+    pub(super) fn new(interfaces: usize) -> Self {
+        Self(vec![Baseline::default(); interfaces])
     }
 
-    /// Returns how many times this port ID has been released for reuse. If the number changes, the
-    /// port's counters have restarted at zero.
+    /// Returns how many times this interface ID has been released for reuse. If the number changes,
+    /// the interface's counters have restarted at zero.
     pub fn generation(&self, interface: InterfaceId) -> u32 {
         self.0
             .get(usize::from(interface.0))
@@ -69,7 +69,7 @@ impl Router {
             .transpose()
     }
 
-    /// Releases the port ID of a removed interface for reuse. The interface's counters are added to
+    /// Releases the ID of a removed interface for reuse. The interface's counters are added to
     /// the totals for removed interfaces, and the counters for this ID restart at zero.
     pub fn retire(&mut self, interface: InterfaceId) {
         let fast_path = self.raw_fast_path_totals(interface);
@@ -92,7 +92,7 @@ impl Router {
         sum
     }
 
-    /// Returns the port IDs of all interfaces except the underlay interface.
+    /// Returns the IDs of all interfaces except the underlay interface.
     fn pod_interface_ids(&self) -> impl Iterator<Item = InterfaceId> {
         (0u16..)
             .map(InterfaceId)
@@ -100,8 +100,8 @@ impl Router {
             .skip(1)
     }
 
-    /// Returns the workers' packet counters for the interface `port`. The counters start from zero
-    /// when the agent starts and whenever the port ID is released for reuse.
+    /// Returns the workers' packet counters for the interface `interface`. The counters start from
+    /// zero when the agent starts and whenever the interface ID is released for reuse.
     pub fn interface_totals(&self, interface: InterfaceId) -> InterfaceTotals {
         let totals = self.workers.raw_totals(interface);
         match self.retired.0.get(usize::from(interface.0)) {
@@ -110,8 +110,8 @@ impl Router {
         }
     }
 
-    /// Returns the kernel's counters for the AF_XDP sockets of the interface `port`. The counters
-    /// cover the time since the interface was attached.
+    /// Returns the kernel's counters for the AF_XDP sockets of the interface `interface`. The
+    /// counters cover the time since the interface was attached.
     pub fn socket_totals(&self, interface: InterfaceId) -> SocketTotals {
         let mut totals = SocketTotals::default();
         let sockets = self.sockets.get(usize::from(interface.0));
@@ -128,9 +128,9 @@ impl Router {
         totals
     }
 
-    /// Returns the fast-path counters for the interface `port`, or zeros if their BPF map cannot be
-    /// read. The counters start from zero when the agent starts and whenever the port ID is
-    /// released for reuse.
+    /// Returns the fast-path counters for the interface `interface`, or zeros if their BPF map
+    /// cannot be read. The counters start from zero when the agent starts and whenever the
+    /// interface ID is released for reuse.
     pub fn fast_path_totals(&self, interface: InterfaceId) -> FastPathCounters {
         let base = self.retired.0.get(usize::from(interface.0));
         let base = base.map(|it| it.fast_path).unwrap_or_default();

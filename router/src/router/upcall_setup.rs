@@ -74,9 +74,9 @@ impl UpcallVeths {
     }
 
     /// Prepares `frame` for injection into a worker by tagging the frame as coming from the
-    /// interface `port`, as the tc program would. The worker's index is `which` modulo the number
-    /// of workers. Returns the ifindex of the veth that passes frames to that worker (its upcall
-    /// veth), or `None` if there is no such veth.
+    /// interface `interface`, as the tc program would. The worker's index is `which` modulo the
+    /// number of workers. Returns the ifindex of the veth that passes frames to that worker (its
+    /// upcall veth), or `None` if there is no such veth.
     pub fn prepare_frame(
         &self,
         which: usize,

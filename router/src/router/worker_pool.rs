@@ -81,11 +81,11 @@ impl WorkerPool {
         readers: &FibReaderFactory,
     ) -> io::Result<WorkerHandle> {
         let _visit = self.visit_node(index);
-        let ports = options.interface_ids();
+        let interfaces = options.interface_ids();
         let frames = u32::try_from(options.frames()).map_err(io::Error::other)?;
         let (area, frames) = FrameArena::new(frames, options.frame_size())?;
         // A UMEM's first socket owns it, and others can share it only while that socket is bound.
-        // So that socket is bound to the TUN device, which outlives every port.
+        // So that socket is bound to the TUN device, which outlives every interface.
         let queue = u32::try_from(index).map_err(io::Error::other)?;
         area.umem().anchor(self.tun.name(), queue)?;
         let sleeper = self
@@ -95,14 +95,14 @@ impl WorkerPool {
             .ok_or(io::ErrorKind::InvalidInput)?;
         let memif = options
             .memif_budget
-            .map(|_| LinkInbox::new(ports, Arc::clone(&sleeper)));
+            .map(|_| LinkInbox::new(interfaces, Arc::clone(&sleeper)));
         let memif = memif.transpose()?.map(Arc::new);
         let shared = Arc::new(WorkerShared {
             inbox: ArrayQueue::new(INBOX_CAPACITY),
             // Every message gets a reply, and more messages may be sent before replies are read.
             outbox: ArrayQueue::new(16 * INBOX_CAPACITY),
             panic: OnceLock::new(),
-            counters: WorkerCounters::new(ports),
+            counters: WorkerCounters::new(interfaces),
             sleeper,
             memif,
             stop: AtomicBool::new(false),
@@ -116,7 +116,7 @@ impl WorkerPool {
             reader: readers.reader(),
             area,
             frames,
-            interfaces: ports,
+            interfaces,
             flows: options.flow_cache,
             tun: Arc::clone(&self.tun),
             heartbeat: programs.beat(index),
@@ -216,7 +216,7 @@ impl WorkerPool {
         )
     }
 
-    /// Returns the packets and bytes that each worker has sent to a port.
+    /// Returns the packets and bytes that each worker has sent to an interface.
     pub(super) fn sent_by_each(&self, interface: InterfaceId) -> Vec<[u64; 2]> {
         let interfaces = self
             .iter()

@@ -1,4 +1,4 @@
-//! The control plane's handles to the workers: messaging, health and pending port removals.
+//! The control plane's handles to the workers: messaging, health and pending interface removals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -258,7 +258,7 @@ impl WorkerHandle {
                     self.pending_removals.remove(&interface);
                     self.pending_reclaims.insert(interface);
                 }
-                // The worker never had this port.
+                // The worker never had this interface.
                 WorkerReply::Removed(None) => self
                     .pending_removals
                     .retain(|_, owed| owed.request != Some(of)),
@@ -302,7 +302,7 @@ impl WorkerHandle {
     }
 
     /// Returns an error message if the worker has not yet confirmed the removal of an interface
-    /// that has this port ID or this ifindex.
+    /// that has this interface ID or this ifindex.
     pub(super) fn busy_reason(&self, interface: InterfaceId, ifindex: u32) -> Option<String> {
         let mut owed = self.pending_removals.iter();
         let (_, owed) = owed.find(|(owed, it)| **owed == interface || it.ifindex == ifindex)?;

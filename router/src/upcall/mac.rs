@@ -1,4 +1,4 @@
-//! Encodes a port ID in the source MAC of frames on the upcall veth.
+//! Encodes an interface ID in the source MAC of frames on the upcall veth.
 
 use viaduct_encap::ethernet;
 use viaduct_fib::{Fib, InterfaceId};
@@ -21,7 +21,7 @@ fn source(frame: &mut [u8]) -> Option<&mut [u8; 6]> {
     frame.get_mut(6..ethernet::HEADER_LEN)?.first_chunk_mut()
 }
 
-/// Returns a frame's ingress port ID, and its flags. An eBPF program has overwritten
+/// Returns a frame's ingress interface ID, and its flags. An eBPF program has overwritten
 /// the frame's source MAC with a synthetic MAC that encodes this ID. If the original source MAC was
 /// the sending pod's own MAC, this function restores the original. Otherwise the frame keeps the
 /// synthetic MAC, which differs from the pod's MAC.
@@ -40,7 +40,7 @@ pub(crate) fn decode_source_port(frame: &mut [u8], table: &Fib) -> Option<(Inter
     Some((id, flags))
 }
 
-/// Encodes the port ID of the egress interface in a frame's source MAC. The tc program that
+/// Encodes the ID of the egress interface in a frame's source MAC. The tc program that
 /// receives the frame restores the real source MAC.
 pub(crate) fn encode_target_port(frame: &mut [u8], to: InterfaceId) {
     encode(frame, to, OWN_MAC_FLAG);
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_id_round_trips_through_the_source_mac() {
+    fn interface_id_round_trips_through_the_source_mac() {
         let (publisher, _) = viaduct_fib::FibPublisher::new();
         let mut frame = [0; 60];
         assert_eq!(decode_source_port(&mut frame, publisher.fib()), None);

@@ -44,7 +44,8 @@ impl BatchContext<'_> {
             let all = ahead.len();
             return self.forward_from(ingress, all);
         }
-        // The upcall veth mixes ports, so forward each run of packets from one port separately.
+        // The upcall veth mixes interfaces, so forward each run of packets from one interface
+        // separately.
         let mut done = (0usize, 0usize);
         while let Some(ingress) = self.ahead.first().map(|(first, _)| first.ingress) {
             let same = |it: &&(ReceivedPacket, Prefetched)| it.0.ingress == ingress;

@@ -36,7 +36,7 @@ impl DropSample {
             self.reason,
             DropReason::TxRingFull
                 | DropReason::HandoffFull
-                | DropReason::UnknownPort
+                | DropReason::UnknownInterface
                 | DropReason::NoFrame
         );
         let inner = encapsulated_packet(frame).filter(|_| after_forwarding);

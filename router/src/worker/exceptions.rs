@@ -53,10 +53,12 @@ pub(super) struct ExceptionQueue {
 }
 
 impl ExceptionQueue {
-    pub(super) fn new(ports: usize, tun: Arc<Tun>, worker: usize) -> Self {
+    pub(super) fn new(interfaces: usize, tun: Arc<Tun>, worker: usize) -> Self {
         Self {
             waiting: Vec::with_capacity(BATCH),
-            icmp_limits: (0..ports).map(|_| IcmpTokenBucket::default()).collect(),
+            icmp_limits: (0..interfaces)
+                .map(|_| IcmpTokenBucket::default())
+                .collect(),
             tun,
             worker,
         }

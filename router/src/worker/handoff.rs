@@ -114,7 +114,7 @@ impl Mailbox {
             };
             counters.taken_over.add(1);
             if let Some(interface) = counters.interfaces.get(usize::from(ingress.0)) {
-                interface.drop(DropReason::UnknownPort);
+                interface.drop(DropReason::UnknownInterface);
             }
         }
     }
@@ -409,13 +409,13 @@ mod tests {
     }
 
     #[test]
-    fn abandoned_packets_count_as_drops_on_their_ingress_port() {
+    fn abandoned_packets_count_as_drops_on_their_ingress_interface() {
         let (mut a, _b, all) = pair(4, 4);
         assert!(give(&mut a, 1, &[1]) && give(&mut a, 1, &[2]));
         let counters = WorkerCounters::new(4);
         all[1].abandon(&counters);
         let pod = interface_totals(std::iter::once(&counters), usize::from(POD.0));
-        assert_eq!(pod.drops, [(DropReason::UnknownPort, 2)]);
+        assert_eq!(pod.drops, [(DropReason::UnknownInterface, 2)]);
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl MemifLinks {
     /// Gives back the links of closed connections, and takes new ones.
     fn update(&mut self, io: &mut WorkerIo) {
         loop {
-            // A port's previous link is closed before its next one is queued.
+            // An interface's previous link is closed before its next one is queued.
             let new = self.inbox.links.pop();
             for receiver in self.receivers.extract_if(.., |it| it.is_closed()) {
                 self.changes = self.changes.wrapping_add(1);
@@ -165,7 +165,7 @@ impl MemifLinks {
         for ring in &mut link.rings {
             ring.release();
         }
-        // System calls and page faults must not take the other ports' time.
+        // System calls and page faults must not take the other interfaces' time.
         link.pause = (sys::now().0.saturating_sub(start.0) / TIME_SLICE).min(MAX_PAUSE);
         batch.io.count_memif(packets);
         Some(packets)

@@ -141,7 +141,7 @@ impl Staging {
         }
     }
 
-    /// Sends the rewritten packets before `end`, which all go to the port `to`.
+    /// Sends the rewritten packets before `end`, which all go to the interface `to`.
     #[inline(never)]
     fn send_run(
         &mut self,

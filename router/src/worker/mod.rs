@@ -73,10 +73,10 @@ const MAX_SLEEP: Duration = Duration::from_millis(250);
 /// [`Mailbox`], because they are frequent and need no reply.
 #[derive(Debug)]
 pub(crate) enum WorkerRequest {
-    /// Add a port. If the worker has it already, it returns the old queues.
+    /// Add an interface. If the worker has it already, it returns the old queues.
     Add(Box<InterfaceQueues>),
     Remove(InterfaceId),
-    /// Reclaim the frames of a removed port, whose sockets are now closed.
+    /// Reclaim the frames of a removed interface, whose sockets are now closed.
     Reclaim(InterfaceId),
     /// Panic on purpose, for tests.
     #[cfg(debug_assertions)]
@@ -121,15 +121,15 @@ pub(crate) struct Worker {
     heartbeat_timeout: Duration,
     backpressure: Backpressure,
     idle_policy: IdlePolicy,
-    /// The index of the port that is served first in an iteration of the worker's loop. The index
-    /// rotates through the ports.
+    /// The index of the interface that is served first in an iteration of the worker's loop. The
+    /// index rotates through the interfaces.
     first: usize,
     /// The epoch (version number) of the FIB from which the pods' limits were last loaded.
     epoch: u64,
 }
 
-/// Returns the port ID of the upcall veth, through which the tc programs pass packets to a worker.
-/// That veth has the highest port ID. `ports` is the total number of port IDs.
+/// Returns the ID of the upcall veth, through which the tc programs pass packets to a worker.
+/// That veth has the highest interface ID. `interfaces` is the total number of interface IDs.
 pub(crate) fn upcall_interface_id(interfaces: usize) -> InterfaceId {
     InterfaceId(u16::try_from(interfaces.saturating_sub(1)).unwrap_or(u16::MAX))
 }
@@ -142,7 +142,7 @@ pub(crate) struct WorkerParts {
     pub(crate) reader: FibReader,
     pub(crate) area: FrameArena,
     pub(crate) frames: Vec<FrameId>,
-    /// Number of port IDs, including the upcall veth's.
+    /// Number of interface IDs, including the upcall veth's.
     pub(crate) interfaces: usize,
     /// Capacity of the flow cache.
     pub(crate) flows: usize,
@@ -236,7 +236,8 @@ impl Worker {
         worked |= self.io.receive_handoffs();
         let mut packets = if worked { BATCH } else { from_memif };
         let links = self.io.link_count();
-        // Rotate the starting port, so that scarce frames and exception slots are shared fairly.
+        // Rotate the starting interface, so that scarce frames and exception slots are shared
+        // fairly.
         self.first = self.first.wrapping_add(1);
         for n in 0..links {
             let link = self.first.wrapping_add(n).checked_rem(links).unwrap_or(0);
@@ -346,7 +347,7 @@ impl Worker {
                     previous.map_or(WorkerReply::Added, WorkerReply::Removed)
                 }
                 WorkerRequest::Remove(interface) => {
-                    // Send the last packets that other workers have handed off for the port.
+                    // Send the last packets that other workers have handed off for the interface.
                     self.io.receive_handoffs();
                     self.drain(interface, tick);
                     WorkerReply::Removed(self.io.remove(interface))
@@ -366,11 +367,11 @@ impl Worker {
         worked
     }
 
-    /// Forwards the packets that are still queued on a port, and flushes the TX rings. No new
-    /// packets arrive, because the eBPF programs already pass the port's traffic to the kernel. If
-    /// `port` is the underlay, every port is drained. The reason is that removing the underlay also
-    /// steers the pods' traffic to the kernel, and many of the pods' queued packets must leave
-    /// through the underlay.
+    /// Forwards the packets that are still queued on an interface, and flushes the TX rings. No new
+    /// packets arrive, because the eBPF programs already pass the interface's traffic to the
+    /// kernel. If `interface` is the underlay, every interface is drained. The reason is that
+    /// removing the underlay also steers the pods' traffic to the kernel, and many of the pods'
+    /// queued packets must leave through the underlay.
     fn drain(&mut self, interface: InterfaceId, tick: Tick) {
         for link in 0..self.io.link_count() {
             let own = [
@@ -381,7 +382,7 @@ impl Worker {
                 self.drain_link(link, tick);
             }
         }
-        // Deferred packets still occupy frames tagged with this port.
+        // Deferred packets still occupy frames tagged with this interface.
         self.process_exceptions(tick);
         self.io.flush();
     }

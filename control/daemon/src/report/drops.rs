@@ -420,7 +420,7 @@ pub(super) fn bpf_drops(outcomes: BpfVerdictCounts) -> [(&'static str, u64, &'st
         malformed,
         // The kernel drops these frames and counts them on the interface.
         foreign_mac: _,
-        port_gone,
+        interface_gone,
         unjudged,
         awaits_conntrack,
     } = outcomes;
@@ -459,7 +459,7 @@ pub(super) fn bpf_drops(outcomes: BpfVerdictCounts) -> [(&'static str, u64, &'st
         ("vlan-tagged", vlan_tagged, "The frame had a VLAN tag."),
         (
             "port-gone",
-            port_gone,
+            interface_gone,
             "A worker sent the packet to an interface that had just been removed.",
         ),
         (

@@ -24,7 +24,7 @@ impl WorkerIo {
         };
         credit.renew(|| {
             // A memif client has no fast path: its packets would return through a slow TAP device.
-            if !self.memif_ports.is_empty() {
+            if !self.memif_ids.is_empty() {
                 return UNLIMITED;
             }
             let capacity = xsk.rx_capacity();

@@ -1,4 +1,4 @@
-//! Adds and removes a worker's ports, and sleeps until one of their sockets is readable.
+//! Adds and removes a worker's interfaces, and sleeps until one of their sockets is readable.
 
 use viaduct_fib::InterfaceId;
 
@@ -21,7 +21,7 @@ impl WorkerIo {
         if let Some(p) = self.link_indexes.get_mut(usize::from(link.interface.0)) {
             *p = Some(index);
         }
-        // Never reallocates, because there is capacity for every port.
+        // Never reallocates, because there is capacity for every interface.
         self.links.push(link);
     }
 
@@ -49,7 +49,7 @@ impl WorkerIo {
     /// socket cannot be read, so the frames are found through the pool's record of each frame's
     /// owner.
     pub(in crate::worker) fn reclaim(&mut self, interface: InterfaceId) {
-        // The port was added again before this request. Its next removal reclaims the frames.
+        // The interface was added again before this request. Its next removal reclaims the frames.
         if self.link_index(interface).is_some() {
             return;
         }

@@ -15,7 +15,7 @@ impl WorkerIo {
         let interface = sender.interface.config.interface;
         if let Some(slot) = self.memif.get_mut(usize::from(interface.0)) {
             *slot = Some(sender);
-            self.memif_ports.push(interface);
+            self.memif_ids.push(interface);
         }
     }
 
@@ -23,7 +23,7 @@ impl WorkerIo {
         &mut self,
         interface: InterfaceId,
     ) -> Option<Box<MemifSender>> {
-        self.memif_ports.retain(|it| *it != interface);
+        self.memif_ids.retain(|it| *it != interface);
         self.memif.get_mut(usize::from(interface.0))?.take()
     }
 
@@ -53,7 +53,8 @@ impl WorkerIo {
             .wrapping_add(packets.try_into().unwrap_or(0));
     }
 
-    /// Sends a packet to the client of the port `to`. Returns the packet if it is for the veth.
+    /// Sends a packet to the client of the interface `to`. Returns the packet if it is for the
+    /// veth.
     #[inline]
     pub(super) fn send_to_memif(
         &mut self,
@@ -96,8 +97,8 @@ impl WorkerIo {
         };
         let result = self.area.edit(packet, |frame| {
             let frame = frame.packet();
-            // The pod's kernel may send its own neighbour discovery. After a hand-off, the port ID
-            // may belong to another pod.
+            // The pod's kernel may send its own neighbour discovery. After a hand-off, the
+            // interface ID may belong to another pod.
             if !frame.starts_with(&sender.interface.config.mac.0) {
                 return Ok(());
             }
@@ -128,7 +129,7 @@ impl WorkerIo {
     }
 
     pub(super) fn flush_memif(&mut self) {
-        for interface in &self.memif_ports {
+        for interface in &self.memif_ids {
             if let Some(Some(sender)) = self.memif.get_mut(usize::from(interface.0)) {
                 sender.flush();
             }

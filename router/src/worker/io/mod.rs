@@ -87,20 +87,21 @@ pub(super) struct WorkerIo {
     pub(super) shared: Arc<WorkerShared>,
     area: FrameArena,
     pool: FramePool,
-    /// A removed port that had zero-copy sockets. The driver releases a queue some time after its
-    /// socket closes, and the NIC may write to the port's frames until then. They are reclaimed
-    /// when the port is added again, because a new socket can bind only to a released queue.
+    /// A removed interface that had zero-copy sockets. The driver releases a queue some time after
+    /// its socket closes, and the NIC may write to the interface's frames until then. They are
+    /// reclaimed when the interface is added again, because a new socket can bind only to a
+    /// released queue.
     quarantined: Option<InterfaceId>,
     links: Vec<Box<InterfaceQueues>>,
-    /// Maps a port ID to its index in `links`.
+    /// Maps an interface ID to its index in `links`.
     link_indexes: Vec<Option<usize>>,
-    /// The port ID that stands for the upcall veth, which carries packets between the tc programs
-    /// and this worker. This ID is higher than the ID of any other interface.
+    /// The interface ID that stands for the upcall veth, which carries packets between the tc
+    /// programs and this worker. This ID is higher than the ID of any other interface.
     upcall_interface: InterfaceId,
     loans: LoanBudget,
     handoff: Handoff,
-    /// Whether each pod has an ingress limit, by port ID. Its packets must then pass its veth's
-    /// qdisc, even on their way to a memif client.
+    /// Whether each pod has an ingress limit, by interface ID. Its packets must then pass its
+    /// veth's qdisc, even on their way to a memif client.
     ingress_limits: Vec<bool>,
     /// The start time of the current iteration of the worker's loop.
     now: Tick,
@@ -113,9 +114,10 @@ pub(super) struct WorkerIo {
     pub(super) followers: VecDeque<(ReceivedPacket, bool)>,
     /// Whether followers are being sent. They reach a memif client by the path of fragments.
     pub(super) sends_followers: bool,
-    /// The rings to the memif clients by port ID, the IDs in use, and a count of their packets.
+    /// The rings to the memif clients by interface ID, the IDs in use, and a count of their
+    /// packets.
     memif: Vec<Option<Box<MemifSender>>>,
-    memif_ports: Vec<InterfaceId>,
+    memif_ids: Vec<InterfaceId>,
     memif_packets: u32,
 }
 
@@ -124,7 +126,7 @@ impl WorkerIo {
         shared: Arc<WorkerShared>,
         mut area: FrameArena,
         free: Vec<FrameId>,
-        ports: usize,
+        interfaces: usize,
         upcall_interface: InterfaceId,
         handoff: Handoff,
     ) -> Self {
@@ -134,19 +136,19 @@ impl WorkerIo {
             pool: FramePool::new(&mut area, free),
             area,
             quarantined: None,
-            links: Vec::with_capacity(ports),
-            link_indexes: vec![None; ports],
+            links: Vec::with_capacity(interfaces),
+            link_indexes: vec![None; interfaces],
             upcall_interface,
             loans: LoanBudget::new(),
             handoff,
-            ingress_limits: vec![false; ports],
+            ingress_limits: vec![false; interfaces],
             now: Tick(0),
             watching: false,
             destinations: 0,
             followers: VecDeque::with_capacity(BATCH),
             sends_followers: false,
-            memif: (0..ports).map(|_| None).collect(),
-            memif_ports: Vec::with_capacity(ports),
+            memif: (0..interfaces).map(|_| None).collect(),
+            memif_ids: Vec::with_capacity(interfaces),
             memif_packets: 0,
         }
     }
@@ -181,7 +183,7 @@ impl WorkerIo {
         })
     }
 
-    /// Returns the port ID of the interface at index `link` in this worker's list of interfaces.
+    /// Returns the ID of the interface at index `link` in this worker's list of interfaces.
     pub(super) fn interface(&self, link: usize) -> Option<InterfaceId> {
         self.links.get(link).map(|l| l.interface)
     }
@@ -204,8 +206,8 @@ impl WorkerIo {
     }
 
     /// Returns the index in `self.links` of the AF_XDP queues that receive the packets of the
-    /// interface `port`. These are either the interface's own queues, or the queues of the upcall
-    /// veth, which connects the tc programs to this worker.
+    /// interface `interface`. These are either the interface's own queues, or the queues of the
+    /// upcall veth, which connects the tc programs to this worker.
     #[inline]
     pub(super) fn io_link_index(&self, interface: InterfaceId) -> Option<usize> {
         let index = self.link_index(interface)?;
@@ -215,7 +217,7 @@ impl WorkerIo {
         Some(index)
     }
 
-    /// Returns the index of the interface `port` in `links`, this worker's list of interfaces.
+    /// Returns the index of the interface `interface` in `links`, this worker's list of interfaces.
     pub(super) fn link_index(&self, interface: InterfaceId) -> Option<usize> {
         self.link_indexes
             .get(usize::from(interface.0))

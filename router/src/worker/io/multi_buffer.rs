@@ -59,7 +59,7 @@ pub(super) const fn descriptors(area: &FrameArena, len: u32) -> u32 {
 }
 
 /// Copies a packet into frames of a socket's UMEM, and queues them for transmission. The TX ring,
-/// which belongs to the port `owner`, must have room.
+/// which belongs to the interface `owner`, must have room.
 ///
 /// # Errors
 /// Returns the reason for dropping the packet.

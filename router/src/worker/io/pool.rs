@@ -11,14 +11,14 @@ const JUMBO_BUFFERS: u32 = (PREFETCH_BATCH + 2 * BATCH + 1) as u32;
 /// The value that is recorded as a frame's owner while the frame is not in any ring.
 pub(super) const FREE: u16 = u16::MAX;
 
-/// A worker's free UMEM frames, and a record of which port owns each frame.
+/// A worker's free UMEM frames, and a record of which interface owns each frame.
 #[derive(Debug)]
 pub(super) struct FramePool {
     pub(super) free: Vec<FrameId>,
     /// The free jumbo buffers. They never enter a ring, so they have no owner.
     pub(super) jumbo: Vec<FrameId>,
     /// The owner of each frame, indexed by frame. The owner is either [`FREE`] or the ID of the
-    /// port whose rings hold the frame.
+    /// interface whose rings hold the frame.
     pub(super) owners: Vec<u16>,
 }
 

@@ -44,10 +44,10 @@ impl WorkerIo {
         xsk.is_some_and(Xsk::has_received)
     }
 
-    /// Returns whether the current accounting round of a port's queues is over, and starts the next
-    /// round if so. The eBPF programs limit how many packets each interface can queue per round. A
-    /// round is over when the worker has received every packet that was queued when the round began
-    /// (`router/bpf/workers/upcall.h`).
+    /// Returns whether the current accounting round of an interface's queues is over, and starts
+    /// the next round if so. The eBPF programs limit how many packets each interface can queue per
+    /// round. A round is over when the worker has received every packet that was queued when the
+    /// round began (`router/bpf/workers/upcall.h`).
     #[inline]
     pub(in crate::worker) fn try_advance_round(&mut self, link: usize) -> bool {
         let Some(link) = self.links.get_mut(link) else {

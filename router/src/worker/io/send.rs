@@ -38,7 +38,7 @@ impl WorkerIo {
         Some(self.area.empty(free.pop()?))
     }
 
-    /// Sends a packet to the port `to`, or to its memif client.
+    /// Sends a packet to the interface `to`, or to its memif client.
     #[inline]
     pub(in crate::worker) fn send(&mut self, to: InterfaceId, received: ReceivedPacket) {
         if let Some(received) = self.send_to_memif(to, received) {
@@ -46,8 +46,8 @@ impl WorkerIo {
         }
     }
 
-    /// Queues a packet on one of the port's TX rings. The ring is chosen by the index of the RX
-    /// queue on which the packet arrived. Drops the packet if the ring is full.
+    /// Queues a packet on one of the interface's TX rings. The ring is chosen by the index of the
+    /// RX queue on which the packet arrived. Drops the packet if the ring is full.
     #[inline]
     fn transmit(&mut self, to: InterfaceId, received: ReceivedPacket) {
         let queue = received.queue;
@@ -59,7 +59,11 @@ impl WorkerIo {
             Some((l.queues.get_mut(queue)?, l.private.get_mut(queue)))
         });
         let Some((xsk, private)) = xsk else {
-            return self.drop_packet(received.ingress, DropReason::UnknownPort, received.packet);
+            return self.drop_packet(
+                received.ingress,
+                DropReason::UnknownInterface,
+                received.packet,
+            );
         };
         let ReceivedPacket {
             mut packet,
@@ -141,8 +145,8 @@ impl WorkerIo {
         }
     }
 
-    /// Passes a packet to another worker, which transmits the packet on the port `to` on behalf of
-    /// this worker.
+    /// Passes a packet to another worker, which transmits the packet on the interface `to` on
+    /// behalf of this worker.
     pub(super) fn hand_off(&mut self, via: usize, to: InterfaceId, received: ReceivedPacket) {
         let ReceivedPacket {
             mut packet,
@@ -189,7 +193,7 @@ impl WorkerIo {
         // No headroom is needed, because the packet already has all its headers.
         let copied = self.edit(&mut packet, |frame| frame.replace(handed.packet()));
         if copied.flatten().is_none() {
-            return self.drop_packet(ingress, DropReason::UnknownPort, packet);
+            return self.drop_packet(ingress, DropReason::UnknownInterface, packet);
         }
         let received = ReceivedPacket {
             packet,

@@ -1,4 +1,4 @@
-//! The configuration and the state of a pod's memif port.
+//! The configuration and the state of a pod's memif endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use viaduct_fib::InterfaceId;
 /// The size of a table with one bit for each port.
 const TABLE_BYTES: usize = 8192;
 
-/// A pod interface that has a memif port.
+/// A pod interface that has a memif endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemifEndpoint {
     /// The interface's ID.
@@ -44,7 +44,7 @@ pub struct MemifEndpoint {
     pub prefixes: Vec<IpNet>,
 }
 
-/// The state and the counters of a memif port.
+/// The state and the counters of a memif endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemifStatus {
     /// Whether the socket listens.
@@ -75,14 +75,14 @@ pub struct MemifStatus {
     pub last_disconnect: Option<String>,
 }
 
-/// A port's state, which its thread shares with the workers and the control plane.
+/// An endpoint's state, which its thread shares with the workers and the control plane.
 #[derive(Debug)]
 pub(crate) struct EndpointState {
     pub(crate) config: MemifEndpoint,
     /// The tables of the TCP, UDP and SCTP ports, and of the protocol numbers.
     pub(super) port_bits: Vec<u8>,
     pub(super) is_removed: AtomicBool,
-    /// Whether the pod has lost or changed the port. An agent that exits only removes it.
+    /// Whether the pod has lost or changed the endpoint. An agent that exits only removes it.
     pub(super) is_withdrawn: AtomicBool,
     pub(crate) rx_packets: AtomicU64,
     pub(super) rx_ordinary: AtomicU64,
@@ -116,7 +116,7 @@ impl EndpointState {
         }
     }
 
-    /// Returns whether the port stands in for the NIC, as in benchmarks.
+    /// Returns whether the endpoint stands in for the NIC, as in benchmarks.
     #[inline]
     pub(crate) fn is_underlay(&self) -> bool {
         self.config.interface == InterfaceId::UNDERLAY
