@@ -27,7 +27,7 @@ fn assert_workers_forward(commands: &[&str]) {
     let pair = NodePair::with_queues(&setup, 1, 1, replace_underlay);
     for agent in &pair.agents {
         let device = agent.status().underlay.device;
-        assert_eq!(device.and_then(|it| it.xdp_mode), Some(XdpMode::Generic));
+        assert_eq!(device.and_then(|it| it.xdp), Some(XdpMode::Generic));
     }
     let [web, far] = &pair.pods;
     let server = bind(far, PORT);

@@ -66,7 +66,7 @@ fn a_vlan_tag_in_a_known_flow_is_detected() {
         by_workers(agent) > 0
     });
     send("vlan");
-    wait_for("the drop", || agent.status().bpf_verdicts.vlan_tagged == 1);
+    wait_for("the drop", || agent.status().ebpf.vlan_tagged == 1);
 }
 
 #[test]

@@ -109,10 +109,7 @@ fn flows_outlive_the_agent_and_return_to_the_workers() {
     let mut pair = NodePair::new(&setup());
     let [web, far] = &pair.pods;
     let status = pair.agents[0].status();
-    assert_eq!(
-        status.underlay.device.unwrap().xdp_mode,
-        Some(XdpMode::Generic)
-    );
+    assert_eq!(status.underlay.device.unwrap().xdp, Some(XdpMode::Generic));
     let mode = status.af_xdp.unwrap();
     assert_eq!((mode.pods, mode.cpus.len()), (1, 1));
     let (client, server) = (connect_udp(web, (&far.v6(), PORT)), bind(far, PORT));

@@ -63,7 +63,7 @@ fn balanced_counters(pair: &NodePair) -> [Vec<WorkerPacketCounts>; 2] {
         agent.assert_balanced();
         agent.assert_no_frame_leaks();
         agent.assert_no_worker_drops();
-        let stale = agent.status().bpf_verdicts.stale;
+        let stale = agent.status().ebpf.stale;
         assert_eq!(stale, 0, "no worker missed a heartbeat");
     }
     pair.agents.each_ref().map(worker_counters)

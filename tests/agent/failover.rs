@@ -47,7 +47,7 @@ fn connections_survive_hung_agent() {
     pair.await_agent_forwarding(&streams);
     // Packets that the fast path forwards meanwhile are not counted as `stale`.
     if !TestAttachMode::from_env().has_fast_path() {
-        assert!(pair.agents[0].status().bpf_verdicts.stale > 20);
+        assert!(pair.agents[0].status().ebpf.stale > 20);
     }
 }
 
@@ -62,7 +62,7 @@ fn connections_survive_stuck_worker() {
     pair.await_agent_forwarding(&streams);
     // Packets that the fast path forwards meanwhile are not counted as `stale`.
     if !TestAttachMode::from_env().has_fast_path() {
-        assert!(pair.agents[0].status().bpf_verdicts.stale > 20);
+        assert!(pair.agents[0].status().ebpf.stale > 20);
     }
 }
 
@@ -159,7 +159,7 @@ fn clean_restarts_drop_nothing() {
         pair.agents[0].start();
         await_progress(&streams);
         let agent = &pair.agents[0];
-        assert_eq!(agent.status().bpf_verdicts.unknown_vtep, 0, "{round}");
+        assert_eq!(agent.status().ebpf.unknown_vtep, 0, "{round}");
         // A pod's kernel reports its multicast groups when its link comes up. Those packets are
         // dropped.
         let mut others = agent.drops().drops;

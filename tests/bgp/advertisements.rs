@@ -176,7 +176,7 @@ fn a_local_backend_attracts_traffic_only_once_it_is_programmed() {
     bed.manifest("slices.yaml", &slices(1));
     let backend = format!("{}:80", cluster.pods[1].v4());
     wait_for("the new backend", || {
-        let frontends = agent.services().frontends;
+        let frontends = agent.services().services;
         frontends.iter().any(|it| it.backends.contains(&backend))
     });
     bed.remove_manifest("marker.yaml");

@@ -229,7 +229,7 @@ fn spoofed_packets_are_dropped_in_every_agent_state() {
     let mut site = SpoofingRig::new();
     site.assert_only_valid_arrive("at first");
     site.assert_spoofing_blocked("running");
-    let verdicts = site.pair.agents[0].status().bpf_verdicts;
+    let verdicts = site.pair.agents[0].status().ebpf;
     for packets in [
         verdicts.spoofed,
         verdicts.unknown_vtep,

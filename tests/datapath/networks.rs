@@ -140,7 +140,7 @@ fn networks_with_overlapping_addresses_are_isolated() {
         assert_eq!(red.ping(&target, 2, 56), 0, "{target}");
     }
     assert!(agent.dropped("no-route") >= 4, "a miss is a drop");
-    let verdicts = agent.status().bpf_verdicts;
+    let verdicts = agent.status().ebpf;
     assert!(verdicts.no_kernel_fallback >= 6, "{verdicts:?}");
     let host = &site.nodes[0].namespace;
     for pod in [&site.red[0].v4(), &site.red[0].v6()] {

@@ -180,7 +180,7 @@ fn vlan_tag_in_skb_metadata_is_detected() {
         links.matches("state forwarding").count() == 2
     });
     let receiver = far.namespace.listen_udp(&[&far.v4(), &far.v6()]);
-    let tagged = |agent: &TestAgent| agent.status().bpf_verdicts.vlan_tagged;
+    let tagged = |agent: &TestAgent| agent.status().ebpf.vlan_tagged;
     let before = tagged(&pair.agents[0]);
     for state in ["running", "killed"] {
         let mut arriving = Vec::new();
@@ -218,7 +218,7 @@ fn frame_for_another_mac_is_dropped() {
     let mut pair = NodePair::new(&AgentSetup::default());
     let ([web, far], [a, b]) = (&pair.pods, &pair.nodes);
     let receiver = web.namespace.listen_udp(&[&web.v4(), &web.v6()]);
-    let foreign = |agent: &TestAgent| agent.status().bpf_verdicts.foreign_mac;
+    let foreign = |agent: &TestAgent| agent.status().ebpf.foreign_mac;
     let send_to = |mac: &str, payload: &str| {
         b.namespace.run(&format!(
             "ip neighbour replace 192.0.2.1 lladdr {mac} dev eth0 nud permanent"

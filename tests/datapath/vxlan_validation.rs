@@ -57,7 +57,7 @@ impl RejectCounter {
     fn count(self, agent: &TestAgent, node: &Node) -> u64 {
         match self {
             Kernel(name) => node.udp_count(name),
-            Xdp(field) => field(agent.status().bpf_verdicts),
+            Xdp(field) => field(agent.status().ebpf),
             Worker(reason) => agent.dropped(reason),
         }
     }

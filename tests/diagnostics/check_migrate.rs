@@ -117,7 +117,10 @@ fn gateways_are_refused_if_the_gateway_api_is_off() {
     fs::write(&file, config).expect("written");
     let report = report(&[INPUT, "--config", text(file.path())]);
     let refused = report.objects.iter().filter(|it| {
-        let is_named = it.findings.iter().any(|it| it.text.contains("gateway_api"));
+        let is_named = it
+            .findings
+            .iter()
+            .any(|it| it.cause.contains("gateway_api"));
         it.verdict == Verdict::Refused && is_named
     });
     let kinds: BTreeSet<_> = refused.map(|it| &*it.kind).collect();

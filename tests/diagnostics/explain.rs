@@ -219,11 +219,11 @@ fn stable_counts(agent: &TestAgent, port: &str) -> BTreeMap<String, u64> {
 /// describes that frame. The predicted datapath must handle the frame, and must count the frame
 /// under the predicted reason.
 fn assert_prediction(agent: &TestAgent, pod: &Pod, report: &Explanation) {
-    let passed = || query::<Status>(agent, "status").bpf_verdicts.passed;
+    let passed = || query::<Status>(agent, "status").ebpf.passed;
     let (mut expected, before) = (counts(agent, &pod.interface), passed());
     let counters = match report.datapath {
         ExplainedDatapath::FastPath => [Some("fast path"), None],
-        ExplainedDatapath::Worker => [Some("worker"), report.reason.as_deref()],
+        ExplainedDatapath::Workers => [Some("worker"), report.reason.as_deref()],
         ExplainedDatapath::Kernel => [None, None],
     };
     for counter in counters.into_iter().flatten() {
@@ -308,7 +308,7 @@ fn explain_predicts_actual_forwarding() {
     let long = explain(router, &format!("{} --size 1460", to("shop/far")));
     assert_verdict(&long, PacketVerdict::Dropped, Some("too-big"));
     let last = long.steps.last().expect("a step");
-    assert_eq!((last.kind, last.ok), (StepKind::Size, false));
+    assert_eq!((last.step, last.ok), (StepKind::Size, false));
 
     // Pass the frame as a user would paste it from tcpdump.
     let mut command = Command::new(env!("CARGO_BIN_EXE_viaduct"));
@@ -382,7 +382,7 @@ fn policies_and_services_are_explained() {
     let backend = format!("{}:8080", far.v4());
     let decision = service.service.clone().expect("a Service");
     assert_eq!(decision.backend, Some(backend), "{service:#?}");
-    assert_eq!(decision.mechanism, LbMechanism::Dnat, "{service:#?}");
+    assert_eq!(decision.mechanism, LbMechanism::Kernel, "{service:#?}");
     assert_eq!(service.datapath, ExplainedDatapath::Kernel, "{service:#?}");
     for name in ["front.shop", "front.shop.svc.cluster.local."] {
         let by_dns = explain(router, &format!("--from shop/web --to {name}"));
@@ -431,7 +431,7 @@ fn policies_and_services_are_explained() {
             .any(|it| it.name == "veth-db" && it.state == InterfaceState::Kernel)
     });
     let closed = explain(router, "--from web --to db --dport 8080");
-    assert_verdict(&closed, PacketVerdict::Refused, None);
+    assert_verdict(&closed, PacketVerdict::Rejected, None);
     assert_eq!(closed.datapath, ExplainedDatapath::Kernel, "{closed:#?}");
     let refusals = || {
         let rows = query::<Drops>(router, "drops").drops.into_iter();
@@ -455,7 +455,7 @@ fn policies_and_services_are_explained() {
     let mut arriving = Explanation::default();
     wait_for("the other node to refuse it", || {
         arriving = explain(other, words);
-        arriving.verdict == PacketVerdict::Refused
+        arriving.verdict == PacketVerdict::Rejected
     });
     let mut leaving = Explanation::default();
     wait_for("this node to know", || {

@@ -52,7 +52,7 @@ fn await_agreement(
 /// Asserts that the text of one of the explanation's steps contains `words`.
 fn assert_step(report: &Explanation, kind: StepKind, words: &str) {
     let mut steps = report.steps.iter();
-    let found = steps.any(|it| it.kind == kind && it.text.contains(words));
+    let found = steps.any(|it| it.step == kind && it.text.contains(words));
     assert!(found, "{words}: {report:#?}");
 }
 
@@ -66,7 +66,7 @@ fn explain_predicts_nat_for_external_clients() {
         .run("ip route add 198.51.100.7 via 192.0.2.1");
 
     cluster.set_backends(&[]);
-    let report = expect(NODE_PORT, PacketVerdict::Refused);
+    let report = expect(NODE_PORT, PacketVerdict::Rejected);
     assert_step(&report, StepKind::Service, "no endpoints");
 
     write_service(&cluster, "loadBalancerSourceRanges: [192.0.2.50/32], ");
@@ -133,7 +133,7 @@ fn explain_evaluates_policies_for_the_source_that_the_backend_sees() {
     assert_step(&report, StepKind::Policy, "shop/web allows it");
 
     allow_only("10.244.1.0");
-    let report = await_agreement(&cluster, NODE_PORT, PacketVerdict::Refused, false);
+    let report = await_agreement(&cluster, NODE_PORT, PacketVerdict::Rejected, false);
     assert_step(&report, StepKind::Policy, "denied");
     cluster.set_backends(&[far]);
     await_agreement(&cluster, NODE_PORT, PacketVerdict::Sent, false);

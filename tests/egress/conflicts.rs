@@ -22,7 +22,7 @@ fn service(name: &str, host: u8, ip: &str) -> Value {
 
 /// Returns the Services that the agent serves at `ip`.
 fn served_at(agent: &TestAgent, ip: &str) -> Vec<String> {
-    let all = agent.services().frontends.into_iter();
+    let all = agent.services().services.into_iter();
     let at = all.filter(|it| it.address == format!("{ip}:80"));
     at.map(|it| it.service).collect()
 }

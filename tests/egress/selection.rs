@@ -106,7 +106,7 @@ fn check_services(cluster: &Cluster) {
         }
     }
     eventually("a Service on the pool's other address", || {
-        let text = format!("{:?}", cluster.agents[1].services().frontends);
+        let text = format!("{:?}", cluster.agents[1].services().services);
         let is_taken = FLOATING.iter().any(|it| text.contains(it));
         assert!(!is_taken, "a Service has the egress IP: {text}");
         ensure(text.contains(SPARE[0]), text)

@@ -47,7 +47,7 @@ fn a_delegated_address_stays_with_its_node_across_restarts() {
 
 /// Returns the Services that `agent` serves at the pool's only IP.
 fn served(agent: &TestAgent) -> Vec<String> {
-    let frontends = agent.services().frontends.into_iter();
+    let frontends = agent.services().services.into_iter();
     let at_ip = frontends.filter(|it| it.address.starts_with("192.0.2.100:"));
     at_ip.map(|it| it.service).collect()
 }

@@ -80,7 +80,7 @@ fn measure(keys: &str, nodes: usize, has_services: bool) {
     println!("all nodes after {:.1} s", begin.elapsed().as_secs_f64());
     if has_services {
         wait_for("all services", || {
-            agent.services().frontends.len() >= services
+            agent.services().services.len() >= services
         });
         println!(
             "all services after {:.1} s, and {} s of CPU time",

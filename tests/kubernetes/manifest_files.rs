@@ -86,7 +86,7 @@ fn pods_stay_isolated_through_invalid_manifests_and_restarts() {
     assert!(reports(&agent, "cannot read"), "{:?}", agent.status());
     wait_for("the network", || web.namespace.ping(&db.v4(), 1, 56) == 1);
     assert_eq!(reaching_db(), [true, false]);
-    let frontends = agent.services().frontends;
+    let frontends = agent.services().services;
     assert!(
         frontends.iter().any(|it| it.address.contains("10.96.")),
         "{frontends:?}"

@@ -57,7 +57,7 @@ fn await_refused(agent: &TestAgent, refused: &[&str]) {
         let mut objects: Vec<_> = problems.filter_map(|it| it.object).collect();
         objects.retain(|it| it.contains(" shop/"));
         objects.sort();
-        let mut frontends = agent.services().frontends.into_iter();
+        let mut frontends = agent.services().services.into_iter();
         let frontend = frontends.find(|it| it.address == format!("{CONTESTED}:80"));
         objects == refused && frontend.is_some_and(|it| it.service == "shop/holder")
     });
@@ -202,7 +202,7 @@ fn power_off(agent: &mut TestAgent) {
 /// serves at the contested IP.
 fn served(agent: &TestAgent, marker: &str) -> Vec<String> {
     let at = |ip: &str| {
-        let all = agent.services().frontends.into_iter();
+        let all = agent.services().services.into_iter();
         let all = all.filter(|it| it.address == format!("{ip}:80"));
         all.map(|it| it.service).collect::<Vec<_>>()
     };

@@ -242,7 +242,7 @@ impl Rig {
 
     fn await_backends(&self) {
         let is_current = |agent: &TestAgent| {
-            let frontends = agent.services().frontends;
+            let frontends = agent.services().services;
             self.ips
                 .iter()
                 .filter(|(ip, _)| ip.is_ipv4())

@@ -70,7 +70,7 @@ fn expect_explanation(it: &Explanation, agrees: bool) -> Outcome {
 }
 
 fn is_denied(it: &Explanation) -> bool {
-    it.verdict == PacketVerdict::Refused || it.denied_by.is_some()
+    it.verdict == PacketVerdict::Rejected || it.denied_by.is_some()
 }
 
 fn passes(it: &Explanation) -> bool {

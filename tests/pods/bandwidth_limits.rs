@@ -177,7 +177,7 @@ fn limits_hold_in_an_additional_network() {
         counters.rx_bytes.min(counters.tx_bytes) > 1_000_000,
         "{counters:?}"
     );
-    assert_eq!(agent.status().bpf_verdicts.spoofed, 0);
+    assert_eq!(agent.status().ebpf.spoofed, 0);
     assert_eq!(
         slow.namespace.ping("192.0.2.1", 1, 56),
         0,

@@ -373,7 +373,7 @@ fn tools_and_datapath_agree_about_the_traffic_of_nodes() {
         let (_, text) = agent.command(&format!("explain --from {from} --to {to} -o json"));
         let explanation: Explanation = decode(&text);
         assert_eq!(
-            explanation.verdict == PacketVerdict::Refused,
+            explanation.verdict == PacketVerdict::Rejected,
             denied.contains(from),
             "{text}"
         );

@@ -379,7 +379,7 @@ fn dsr_connections_survive_announcer_failover() {
     cluster.bed.manifest("crowd.yaml", &text);
     for agent in &cluster.agents {
         wait_for("the Service on every node", || {
-            let frontends = agent.services().frontends;
+            let frontends = agent.services().services;
             frontends.iter().any(|it| it.address.contains(address))
         });
     }

@@ -21,7 +21,7 @@ const NAMES: [&str; 6] = ["web", "shop", "mail", "ldap", "db", "api"];
 
 /// Returns the load-balancer IP that the agent currently uses for each Service.
 fn addresses(agent: &TestAgent) -> BTreeMap<String, String> {
-    let frontends = agent.services().frontends.into_iter();
+    let frontends = agent.services().services.into_iter();
     frontends
         .filter(|it| it.address.starts_with("192.0.2.10"))
         .map(|it| (it.service, it.address))
@@ -180,7 +180,7 @@ fn await_served(agent: &TestAgent, ip: &str, expected: &[(char, u16)]) {
     let expected: Vec<_> =
         (expected.map(|(name, port)| format!("shop/{name} {ip}:{port}"))).collect();
     wait_for(&format!("{expected:?}"), || {
-        let all = agent.services().frontends.into_iter();
+        let all = agent.services().services.into_iter();
         let at = all.filter(|it| it.address.starts_with(&format!("{ip}:")));
         let mut found: Vec<_> = at
             .map(|it| format!("{} {}", it.service, it.address))

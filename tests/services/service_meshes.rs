@@ -39,7 +39,7 @@ impl CniPod {
         let request = format!("--from {} --to {} --dport 80", self.address, SERVICE[0]);
         wait_for(reason, || {
             let decision = explain(agent, &request).service.expect("a Service");
-            decision.mechanism == LbMechanism::Dnat
+            decision.mechanism == LbMechanism::Kernel
                 && decision.dnat_reason.is_some_and(|it| it.contains(reason))
         });
     }

@@ -129,7 +129,7 @@ fn programs_observe_the_same_with_and_without_socket_load_balancing() {
     }
     let mut clients = [
         start_client(&agents[0], &namespaces[0], LbMechanism::Socket),
-        start_client(&agents[1], &namespaces[1], LbMechanism::Dnat),
+        start_client(&agents[1], &namespaces[1], LbMechanism::Kernel),
     ];
     compare(&mut clients, "at first", "old", "old");
 

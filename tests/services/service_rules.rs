@@ -141,7 +141,7 @@ fn backends_are_listed_with_their_pods() {
             let (done, text) = cluster.agents[0].command(&format!("services {name} -o json"));
             assert!(done, "{text}");
             let services: Services = decode(&text);
-            let pods = services.frontends.first().and_then(|it| it.pods.as_ref());
+            let pods = services.services.first().and_then(|it| it.pods.as_ref());
             pods.is_some_and(|pods| all.iter().all(|(at, pod)| pods.get(at) == Some(pod)))
         });
     };

@@ -158,7 +158,7 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
         await_native(agent, &[true, true]);
     }
     // A starting agent drops the probes that arrive before it has resolved their sender's MAC.
-    let early_probes = receiver.status().bpf_verdicts.unknown_vtep;
+    let early_probes = receiver.status().ebpf.unknown_vtep;
     for to in [far.v4(), far.v6()] {
         back.await_only_native(|| out.await_only_native(|| ping(near, &to)));
         let delivered = || {
@@ -188,7 +188,7 @@ fn check_native_pair(setup: &AgentSetup<'_>) -> NodePair {
     wait_for("status to count the native routes", || {
         sender.status().native_routes == Some(2)
     });
-    assert_eq!(receiver.status().bpf_verdicts.unknown_vtep, early_probes);
+    assert_eq!(receiver.status().ebpf.unknown_vtep, early_probes);
     pair
 }
 
@@ -352,7 +352,7 @@ fn only_the_owners_mac_may_send_native_packets() {
             assert!(others.is_empty(), "{others:?}");
         }
     };
-    let unknown_vtep = || pair.agents[1].status().bpf_verdicts.unknown_vtep;
+    let unknown_vtep = || pair.agents[1].status().ebpf.unknown_vtep;
     let startup_probes = unknown_vtep();
     check();
     assert_eq!(unknown_vtep(), startup_probes + 2);

@@ -169,7 +169,7 @@ fn print_findings(
     if format.is_json() {
         let findings = findings
             .iter()
-            .map(|it| json!({ "severity": severity(it), "text": it.text }));
+            .map(|it| json!({ "severity": severity(it), "text": it.cause }));
         write_json(&CheckReport {
             file: file.to_string(),
             ok: errors == 0,
@@ -178,7 +178,7 @@ fn print_findings(
         })?;
     } else {
         for finding in &findings {
-            let text = escape::line(&finding.text);
+            let text = escape::line(&finding.cause);
             write_stdout(&format!("{}: {text}\n", severity(finding)))?;
         }
     }

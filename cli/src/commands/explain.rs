@@ -30,7 +30,7 @@ pub(super) struct ExplainArgs {
         value_enum,
         default_value = "tcp"
     )]
-    spoken: ProtocolArg,
+    protocol: ProtocolArg,
     /// Source port, which can affect the path that a flow takes
     #[arg(long = "sport", value_name = "N", default_value_t = 40_000)]
     source_port: u16,
@@ -42,14 +42,14 @@ pub(super) struct ExplainArgs {
     size: Option<u16>,
     /// Explain this raw frame, given as hex digits or `tcpdump -xx` output; requires --port
     #[arg(long, value_name = "HEX", requires = "port",
-        conflicts_with_all = ["from", "to", "spoken", "source_port", "destination_port", "size"])]
+        conflicts_with_all = ["from", "to", "protocol", "source_port", "destination_port", "size"])]
     frame: Option<String>,
     /// Alias of --dport. With --frame, it instead names the receiving interface: a pod, a name from
     /// `viaduct interfaces`, or `underlay`
     #[arg(long)]
     port: Option<String>,
     /// Explain how this node's ingress proxy would route an HTTP request for this URL
-    #[arg(long, conflicts_with_all = ["from", "to", "spoken", "source_port", "destination_port", "size", "frame", "port"])]
+    #[arg(long, conflicts_with_all = ["from", "to", "protocol", "source_port", "destination_port", "size", "frame", "port"])]
     url: Option<String>,
     /// HTTP method of the request
     #[arg(long, requires = "url", default_value = "GET")]
@@ -76,14 +76,14 @@ impl ExplainArgs {
         let (Some(from), Some(to)) = (&self.from, &self.to) else {
             bail!("--frame and --url work on one node only: run `viaduct explain` there");
         };
-        let protocol = self.spoken.to_possible_value();
+        let protocol = self.protocol.to_possible_value();
         let protocol = protocol.context("this protocol has no name")?;
         let mut args = vec![
             format!("--from={from}"),
             format!("--to={to}"),
             format!("--proto={}", protocol.get_name()),
         ];
-        if self.spoken != ProtocolArg::Icmp {
+        if self.protocol != ProtocolArg::Icmp {
             args.push(format!("--sport={}", self.source_port));
         }
         args.extend(self.destination_port().map(|it| format!("--dport={it}")));
@@ -113,7 +113,7 @@ impl ExplainArgs {
                 port: self.destination_port(),
                 from: self.from.unwrap_or_default(),
                 to: self.to.unwrap_or_default(),
-                protocol: self.spoken.into(),
+                protocol: self.protocol.into(),
                 source_port: self.source_port,
                 size: self.size,
             },

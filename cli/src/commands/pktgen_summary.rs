@@ -14,8 +14,7 @@ pub(super) struct SearchReport {
 /// second, and are `None` if no search found a rate.
 #[derive(Serialize)]
 pub(super) struct RateReport {
-    #[serde(rename = "packets_per_s")]
-    median: Option<f64>,
+    packets_per_s: Option<f64>,
     min: Option<f64>,
     max: Option<f64>,
     repeats: usize,
@@ -49,7 +48,7 @@ impl SearchSummary {
 
     pub(super) fn report(&self) -> RateReport {
         RateReport {
-            median: self.median(),
+            packets_per_s: self.median(),
             min: self.rates.first().copied(),
             max: self.rates.last().copied(),
             repeats: self.rates.len() + self.without_result,

@@ -85,7 +85,11 @@ fn ignored_flags(path: &[&str], flags: Flags<'_>) -> Vec<(&'static str, &'static
             rule(flags.has("url"), &["hex"], "with --url");
             rule(flags.has("format"), &["hex"], "with -o json");
             let ports = ["source_port", "destination_port", "port"];
-            rule(flags.value("spoken") == "icmp", &ports, "with --proto icmp");
+            rule(
+                flags.value("protocol") == "icmp",
+                &ports,
+                "with --proto icmp",
+            );
         }
         ["capture"] => {
             let rotation = ["rotate_mb", "rotate_s", "rotate_files"];

@@ -20,12 +20,12 @@ pub(crate) fn explain_text(reply: &Explanation, hex: bool) -> String {
     let mut out = format!("{}: {}\n\n", outcome(reply), packet_summary(reply));
     for step in &reply.steps {
         // The step is `ok` if only the destination node denies the packet.
-        let denied_remotely = step.kind == StepKind::Policy && reply.denied_by.is_some();
+        let denied_remotely = step.step == StepKind::Policy && reply.denied_by.is_some();
         let passes = step.ok && !denied_remotely;
         let no = if passes { "" } else { "NO: " };
         write_labeled(
             &mut out,
-            step_title(step.kind),
+            step_title(step.step),
             &format!("{no}{}", step.text),
         );
     }
@@ -45,7 +45,7 @@ pub(crate) fn explain_text(reply: &Explanation, hex: bool) -> String {
             let _ = writeln!(out, "{line}");
         }
     }
-    let stopped = reply.verdict == PacketVerdict::Refused || reply.denied_by.is_some();
+    let stopped = reply.verdict == PacketVerdict::Rejected || reply.denied_by.is_some();
     if let Some(policy) = reply.policy.as_ref().filter(|it| stopped && !it.allowed) {
         // Skip the first line, which repeats the connection.
         let text = policy_why_text(policy);
@@ -87,10 +87,10 @@ const fn step_title(kind: StepKind) -> &'static str {
 }
 
 /// Returns whether a network policy on the replying node denies the packet. The verdict alone is
-/// ambiguous, because it is `Refused` both for a policy denial and for a Service without endpoints.
+/// ambiguous, because it is `Rejected` both for a policy denial and for a Service without endpoints.
 fn is_denied(reply: &Explanation) -> bool {
     let mut steps = reply.steps.iter();
-    steps.any(|it| it.kind == StepKind::Policy && !it.ok)
+    steps.any(|it| it.step == StepKind::Policy && !it.ok)
 }
 
 fn outcome(reply: &Explanation) -> String {
@@ -101,7 +101,7 @@ fn outcome(reply: &Explanation) -> String {
         PacketVerdict::Fragmented => "sent in fragments",
         PacketVerdict::Kernel => "passed to the kernel",
         PacketVerdict::Dropped => "dropped",
-        PacketVerdict::Refused => "refused",
+        PacketVerdict::Rejected => "refused",
         PacketVerdict::Unknown => "unknown verdict",
     };
     let mut text = verdict.to_owned();
@@ -137,7 +137,7 @@ fn packet_summary(reply: &Explanation) -> String {
 
 fn end_text(end: &PacketEnd) -> String {
     let address = &end.address;
-    match (end.pod.as_ref().or(end.endpoint.as_ref()), &end.node) {
+    match (end.pod.as_ref().or(end.interface.as_ref()), &end.node) {
         (Some(name), _) => format!("{name} ({address})"),
         (None, Some(node)) => format!("{address} on node {node}"),
         (None, None) => domain_text(&end.domains, "", address),
@@ -149,16 +149,16 @@ fn end_text(end: &PacketEnd) -> String {
 fn write_datapath(reply: &Explanation, out: &mut String) {
     let datapath = match reply.datapath {
         ExplainedDatapath::FastPath => "the fast path (eBPF at tc)",
-        ExplainedDatapath::Worker => "a worker",
+        ExplainedDatapath::Workers => "a worker",
         ExplainedDatapath::Kernel => "the kernel",
     };
     let title = match reply.verdict {
         _ if is_denied(reply) => "denied by",
         PacketVerdict::Dropped => "dropped by",
-        PacketVerdict::Refused => "refused by",
+        PacketVerdict::Rejected => "refused by",
         _ => "handled by",
     };
-    let why = (reply.datapath_reason.as_ref()).filter(|_| reply.verdict != PacketVerdict::Refused);
+    let why = (reply.datapath_reason.as_ref()).filter(|_| reply.verdict != PacketVerdict::Rejected);
     // The reason explains the choice of datapath, and must not read as the reason for a drop.
     let why = why.map(|why| match reply.verdict {
         PacketVerdict::Dropped => format!(", which handles the packet because {why}"),
@@ -219,9 +219,9 @@ mod tests {
     fn a_policy_denies_and_a_service_refuses() {
         for (kind, word) in [(StepKind::Policy, "denied"), (StepKind::Service, "refused")] {
             let reply = Explanation {
-                verdict: PacketVerdict::Refused,
+                verdict: PacketVerdict::Rejected,
                 steps: vec![Step {
-                    kind,
+                    step: kind,
                     ok: false,
                     text: String::new(),
                 }],

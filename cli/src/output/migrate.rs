@@ -11,7 +11,7 @@ pub(crate) fn migration_text(report: &MigrationReport) -> String {
         lines.push(format!("{:<8} {}", word(object.verdict), title(object)));
         for it in &object.findings {
             let colon = if it.field.is_empty() { "" } else { ": " };
-            let (field, cause, effect) = (&it.field, &it.text, &it.effect);
+            let (field, cause, effect) = (&it.field, &it.cause, &it.effect);
             lines.push(format!("           {field}{colon}{cause}; {effect}"));
             lines.push(format!("             fix: {}", it.fix));
         }

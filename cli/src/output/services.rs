@@ -9,10 +9,10 @@ const MAX_SHOWN_BACKENDS: usize = 20;
 
 /// Renders Services as a table. Each frontend has its own row, which lists its backends.
 pub(crate) fn services_text(reply: &Services) -> String {
-    if reply.frontends.is_empty() {
+    if reply.services.is_empty() {
         return "no matching Services\n".to_owned();
     }
-    let mut frontends: Vec<&Frontend> = reply.frontends.iter().collect();
+    let mut frontends: Vec<&Frontend> = reply.services.iter().collect();
     frontends.sort_by(|a, b| (&a.service, &a.kind).cmp(&(&b.service, &b.kind)));
     let mut rows = Vec::new();
     for frontend in frontends {
@@ -154,7 +154,7 @@ endpoints: [{addresses: [192.0.2.1]}]
         ];
         assert_eq!(text, lines.join("\n") + "\n");
         let reply = services_reply(OBJECTS, Some("web"));
-        let frontend = &reply.frontends[0];
+        let frontend = &reply.services[0];
         assert_eq!(frontend.backends[0], "10.244.1.2:8080");
         let pod = BackendPod {
             pod: Some("shop/web-1".to_owned()),
@@ -182,7 +182,7 @@ endpoints: [{addresses: [192.0.2.1]}]
             );
         }
         let all = services_reply(&objects, None);
-        assert!(all.frontends.iter().all(|it| it.pods.is_none()));
+        assert!(all.services.iter().all(|it| it.pods.is_none()));
         let text = services_text(&all);
         assert!(!text.contains("POD"), "{text}");
         let text = services_text(&services_reply(&objects, Some("shop/web")));

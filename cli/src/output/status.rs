@@ -254,7 +254,7 @@ fn underlay_text(underlay: &Underlay) -> String {
     } else {
         "copy mode"
     };
-    let (mode, queues) = (device.xdp_mode.unwrap_or_default(), device.queues);
+    let (mode, queues) = (device.xdp.unwrap_or_default(), device.queues);
     format!("{interface} {addresses}, XDP {mode}, {queues} queue(s), {copy}{why}")
 }
 
@@ -339,7 +339,7 @@ fn rate(packets: u64, seconds: u64) -> String {
 
 /// Renders the verdict counters of the eBPF programs.
 fn fast_path_text(reply: &Status) -> String {
-    let verdicts = &reply.bpf_verdicts;
+    let verdicts = &reply.ebpf;
     let dropped = verdicts.dropped();
     format!(
         "{} packets forwarded, {} to workers, {} to the kernel, {} to the kernel because no \
@@ -381,7 +381,7 @@ fn workers_text(workers: &[Worker]) -> String {
     table(
         workers,
         &[
-            ("WORKER", |it| cell(it.index)),
+            ("WORKER", |it| cell(it.worker)),
             ("STATE", |it| cell(it.state)),
             ("LOAD %", |it| optional(it.load)),
             ("CPU", |it| optional(it.cpu)),
@@ -406,7 +406,7 @@ mod tests {
             version: "1".into(),
             ready,
             problems,
-            bpf_verdicts: BpfVerdicts {
+            ebpf: BpfVerdicts {
                 redirected: 1,
                 passed: 2,
                 stale: 3,

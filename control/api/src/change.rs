@@ -24,7 +24,6 @@ pub enum Change {
 #[serde(rename_all = "lowercase")]
 pub enum EntryKind {
     /// A pod interface, as in `[[pods]]`.
-    #[serde(rename = "port")]
     Pod,
     /// A static route to another node, as in `[[routes]]`.
     Route,

@@ -18,7 +18,6 @@ pub enum ExplainRequest {
         /// The destination, by name or address.
         to: String,
         /// The IP protocol.
-        #[serde(rename = "spoken")]
         protocol: ProbeProtocol,
         /// The source port.
         source_port: u16,
@@ -126,8 +125,7 @@ pub struct PacketEnd {
     pub pod: Option<String>,
     /// The name of the pod's interface, as `viaduct interfaces` lists it. `None` unless the address
     /// belongs to a pod on this node.
-    #[serde(rename = "interface")]
-    pub endpoint: Option<String>,
+    pub interface: Option<String>,
     /// The node that has the address or hosts the pod, if known.
     pub node: Option<String>,
     /// The domain names under which policies see this address.
@@ -150,8 +148,7 @@ pub enum PacketVerdict {
     /// Dropped.
     Dropped,
     /// Denied by a network policy, or rejected because a Service has no endpoints.
-    #[serde(rename = "rejected")]
-    Refused,
+    Rejected,
     /// A verdict that this version does not know.
     #[default]
     #[serde(other)]
@@ -165,8 +162,7 @@ pub enum ExplainedDatapath {
     /// The eBPF programs.
     FastPath,
     /// A userspace worker.
-    #[serde(rename = "workers")]
-    Worker,
+    Workers,
     /// The kernel's routes and nftables. A datapath that this version does not know decodes as
     /// this variant too.
     #[default]
@@ -179,8 +175,7 @@ pub enum ExplainedDatapath {
 #[serde(default)]
 pub struct Step {
     /// The check or lookup that this step performs.
-    #[serde(rename = "step")]
-    pub kind: StepKind,
+    pub step: StepKind,
     /// Whether the packet passes the step.
     pub ok: bool,
     /// The result, as a sentence for operators.
@@ -249,8 +244,7 @@ pub enum LbMechanism {
     /// Socket load balancing, when the client connects.
     Socket,
     /// Per-packet DNAT in the kernel.
-    #[serde(rename = "kernel")]
-    Dnat,
+    Kernel,
     /// A mechanism that this version does not know.
     #[default]
     #[serde(other)]

@@ -22,8 +22,7 @@ pub struct Finding {
     /// The path of an object's field. Empty for a whole object, a host or a cluster.
     pub field: String,
     /// The reason for the verdict. For a host or a cluster, it includes the effect and the fix.
-    #[serde(rename = "cause")]
-    pub text: String,
+    pub cause: String,
     /// How Viaduct would treat the object.
     pub effect: String,
     /// The change to the object that resolves the finding.
@@ -40,7 +39,7 @@ impl Finding {
                 Verdict::Differs
             },
             field: String::new(),
-            text: text.into(),
+            cause: text.into(),
             effect: String::new(),
             fix: String::new(),
         }

@@ -192,8 +192,7 @@ pub struct Device {
     /// The attachment point of the eBPF program.
     pub hook: Hook,
     /// The XDP mode, or `None` if the program is attached at tc.
-    #[serde(rename = "xdp")]
-    pub xdp_mode: Option<XdpMode>,
+    pub xdp: Option<XdpMode>,
     /// Whether all of the interface's AF_XDP sockets are zero-copy.
     pub zero_copy: bool,
     /// The number of RX queues with an AF_XDP socket. Zero if the program is attached at tc.

@@ -296,7 +296,6 @@ pub struct RecordedPeer {
 #[serde(default)]
 pub struct PolicyMatrix {
     /// The groups, in the order of both the rows and the columns.
-    #[serde(rename = "names")]
     pub groups: Vec<MatrixGroup>,
     /// One row per client group, each with one cell per server group.
     pub rows: Vec<Vec<Reachability>>,
@@ -304,7 +303,6 @@ pub struct PolicyMatrix {
     /// many groups.
     pub by_namespace: bool,
     /// The number of namespaces omitted because of the row limit.
-    #[serde(rename = "left_out")]
     pub omitted: usize,
 }
 

@@ -199,7 +199,7 @@ mod tests {
             ("join", Request::Join),
             ("forget b", Request::Forget(text("b"))),
             (
-                r#"{"add":"port","entry":{"interface":"veth0"}}"#,
+                r#"{"add":"pod","entry":{"interface":"veth0"}}"#,
                 Request::Change(Change::Add(EntryKind::Pod, entry)),
             ),
             (

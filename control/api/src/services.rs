@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct Services {
     /// The frontends of the Services. A Service has one for each address, port and protocol.
-    #[serde(rename = "services")]
-    pub frontends: Vec<Frontend>,
+    pub services: Vec<Frontend>,
 }
 
 /// An address, port and protocol at which a Service accepts connections, with its backends.

@@ -40,8 +40,7 @@ pub struct Status {
     /// The userspace workers.
     pub workers: Vec<Worker>,
     /// Counters, by verdict, of the packets that the eBPF programs did not forward themselves.
-    #[serde(rename = "ebpf")]
-    pub bpf_verdicts: BpfVerdicts,
+    pub ebpf: BpfVerdicts,
     /// Packets that the eBPF fast path has forwarded.
     pub fast_path_packets: u64,
     /// The packets of each datapath since the agent started.
@@ -156,8 +155,7 @@ pub struct PodPrefix {
 #[serde(default)]
 pub struct Worker {
     /// The worker's number, starting at 0.
-    #[serde(rename = "worker")]
-    pub index: usize,
+    pub worker: usize,
     /// Whether the worker is running and responsive.
     pub state: WorkerState,
     /// Milliseconds since the worker's last heartbeat. `None` before the first heartbeat, and while
@@ -252,8 +250,7 @@ pub struct BpfVerdicts {
     pub stale: u64,
     /// Packets that were dropped because no worker was running and the agent is configured to fail
     /// closed.
-    #[serde(rename = "fail_closed")]
-    pub closed: u64,
+    pub fail_closed: u64,
     /// A pod used a spoofed source MAC or IP address.
     pub spoofed: u64,
     /// The node that sent a VXLAN packet does not own the inner source address.
@@ -284,7 +281,7 @@ pub struct BpfVerdicts {
 impl BpfVerdicts {
     /// Returns the sum of the drop counters.
     pub const fn dropped(&self) -> u64 {
-        self.closed
+        self.fail_closed
             + self.spoofed
             + self.unknown_vtep
             + self.tunnel_from_pod

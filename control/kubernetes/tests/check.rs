@@ -125,7 +125,7 @@ fn refusing_address() -> (TcpSocket, SocketAddr) {
 /// Asserts that one of `findings` has the severity given by `serious` and contains all of `words`.
 fn assert_finding(findings: &[Finding], serious: bool, words: &[&str]) {
     let mut same = findings.iter().filter(|it| it.is_error() == serious);
-    let found = same.any(|it| words.iter().all(|word| it.text.contains(word)));
+    let found = same.any(|it| words.iter().all(|word| it.cause.contains(word)));
     assert!(found, "{words:?}: {findings:?}");
 }
 

@@ -31,7 +31,7 @@ pub(super) fn finding(verdict: Verdict, texts: [&str; 4]) -> Finding {
     Finding {
         verdict,
         field,
-        text,
+        cause: text,
         effect,
         fix,
     }

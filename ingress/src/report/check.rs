@@ -46,7 +46,7 @@ pub fn check(
         let finding = Finding {
             verdict,
             field: problem.field,
-            text: problem.cause,
+            cause: problem.cause,
             effect: problem.effect,
             fix: problem.fix,
         };

@@ -124,7 +124,7 @@ pub(crate) fn diagnose(
 fn host_problem(finding: &Finding) -> Problem {
     Problem {
         subject: "host".to_owned(),
-        text: finding.text.clone(),
+        text: finding.cause.clone(),
         not_ready: finding.is_error(),
         ..Problem::default()
     }

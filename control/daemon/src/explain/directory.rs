@@ -176,7 +176,7 @@ impl<'a> EndpointDirectory<'a> {
         PacketEnd {
             address: address.to_string(),
             pod: owner.pod.as_ref().map(ToString::to_string),
-            endpoint: owner.interface.as_deref().map(str::to_owned),
+            interface: owner.interface.as_deref().map(str::to_owned),
             node: owner.node.as_deref().map(str::to_owned),
             domains: Vec::new(),
         }

@@ -49,7 +49,7 @@ impl EvaluatedCase<'_> {
         let address =
             (decision.address).map_or_else(|| "its egress IP".to_owned(), |it| it.to_string());
         let text = format!("{text}: the gateway {node} applies SNAT to {address}");
-        reply.steps.retain(|it| it.kind != StepKind::Route);
+        reply.steps.retain(|it| it.step != StepKind::Route);
         reply.steps.push(passed(StepKind::Route, text));
         if *node != reply.node {
             self.add_tunnel(reply, node);

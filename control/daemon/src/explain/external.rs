@@ -107,7 +107,7 @@ impl ExternalCase<'_> {
             // The kernel's routes do not apply to a `hostNetwork` backend either.
             reply
                 .steps
-                .retain(|it| !is_outside || it.kind != StepKind::Route);
+                .retain(|it| !is_outside || it.step != StepKind::Route);
         } else if let Some(mtu) = exceeded_mtu {
             let text = format!("larger than the path MTU of {mtu}, and may not be fragmented");
             fail_at(&mut reply, StepKind::Size, PacketVerdict::Dropped, text);
@@ -161,7 +161,7 @@ impl ExternalCase<'_> {
             (PacketVerdict::Dropped, text)
         } else if found.rejects_without_backends() {
             let text = format!("{name} has no endpoints: connections are refused");
-            (PacketVerdict::Refused, text)
+            (PacketVerdict::Rejected, text)
         } else {
             let text = format!("{name} has internalTrafficPolicy: Local, and no local endpoints");
             (PacketVerdict::Dropped, text)
@@ -284,7 +284,7 @@ fn is_on_other_nic(inputs: &ExplainInputs<'_>, address: IpAddr) -> bool {
 
 pub(super) fn passed(kind: StepKind, text: String) -> Step {
     Step {
-        kind,
+        step: kind,
         ok: true,
         text,
     }
@@ -298,11 +298,11 @@ pub(super) fn fail_at(
     verdict: PacketVerdict,
     text: String,
 ) {
-    if let Some(index) = reply.steps.iter().position(|it| it.kind == kind) {
+    if let Some(index) = reply.steps.iter().position(|it| it.step == kind) {
         reply.steps.truncate(index);
     }
     reply.steps.push(Step {
-        kind,
+        step: kind,
         ok: false,
         text,
     });

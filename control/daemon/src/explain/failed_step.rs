@@ -88,7 +88,7 @@ impl EvaluatedCase<'_> {
         if self.is_denied_locally() {
             return Some(StepFailure {
                 step: StepKind::Policy,
-                verdict: PacketVerdict::Refused,
+                verdict: PacketVerdict::Rejected,
                 reason: None,
                 text: "denied by network policies".to_owned(),
             });
@@ -159,7 +159,7 @@ impl EvaluatedCase<'_> {
             return None;
         } else if found.rejects_without_backends() {
             (
-                PacketVerdict::Refused,
+                PacketVerdict::Rejected,
                 format!("{name} has no endpoints: connections are refused"),
             )
         } else {

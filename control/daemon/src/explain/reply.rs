@@ -102,7 +102,7 @@ impl EvaluatedCase<'_> {
             let text = ended.map_or_else(|| self.describe_step(step), |end| Some(end.text.clone()));
             if let Some(text) = text {
                 steps.push(Step {
-                    kind: step,
+                    step: step,
                     ok: ended.is_none(),
                     text,
                 });
@@ -226,9 +226,9 @@ impl EvaluatedCase<'_> {
             }
             DatapathChoice::FastPath(FastPathMode::UntilKnown) => {
                 let why = "in AF_XDP mode, the fast path takes only first packets and bulk flows";
-                (ExplainedDatapath::Worker, Some(why.to_owned()))
+                (ExplainedDatapath::Workers, Some(why.to_owned()))
             }
-            DatapathChoice::Worker(why) => (ExplainedDatapath::Worker, Some(why.to_string())),
+            DatapathChoice::Worker(why) => (ExplainedDatapath::Workers, Some(why.to_string())),
             DatapathChoice::Kernel(FallbackReason::NotAttached) => {
                 (ExplainedDatapath::Kernel, self.not_attached())
             }

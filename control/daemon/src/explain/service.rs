@@ -218,7 +218,7 @@ impl ServiceMatch {
         let [served_by, _, why] = describe(by).map(str::to_owned);
         let (mechanism, dnat_reason) = match by {
             Mechanism::Socket => (LbMechanism::Socket, None),
-            _ => (LbMechanism::Dnat, Some(why)),
+            _ => (LbMechanism::Kernel, Some(why)),
         };
         ServiceDecision {
             service: self.service.name.to_string(),

@@ -160,7 +160,7 @@ mod tests {
         let many = options(48, 1024);
         let finding = too_little_memory(&many, 10, 1 << 30).expect("refused");
         assert!(
-            finding.is_error() && finding.text.contains("workers.max_pods"),
+            finding.is_error() && finding.cause.contains("workers.max_pods"),
             "{finding:?}"
         );
         let much = too_little_memory(&many, 10, 2 << 30).expect("a warning");

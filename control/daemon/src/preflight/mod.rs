@@ -305,7 +305,7 @@ mod tests {
         for (found, (file, refused)) in found.iter().zip(&all) {
             assert_eq!(found.is_error(), *refused, "{found:?}");
             assert!(
-                found.text.contains(&file.display().to_string()),
+                found.cause.contains(&file.display().to_string()),
                 "{found:?}"
             );
         }
@@ -315,7 +315,7 @@ mod tests {
         };
         let found = unusable_files(&runtime, "a");
         assert!(
-            found[0].is_error() && found[0].text.contains("107"),
+            found[0].is_error() && found[0].cause.contains("107"),
             "{found:?}"
         );
     }

@@ -23,7 +23,7 @@ pub(super) fn device(attached: &AttachedInterface) -> Device {
         interface: attached.interface.clone(),
         ifindex: attached.ifindex,
         hook: mode.map_or(Hook::Tc, |_| Hook::Xdp),
-        xdp_mode: mode.map(|mode| match mode {
+        xdp: mode.map(|mode| match mode {
             RouterXdpMode::Native => XdpMode::Native,
             RouterXdpMode::Generic => XdpMode::Generic,
         }),

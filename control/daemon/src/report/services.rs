@@ -46,7 +46,7 @@ pub fn services(services: &Services, cluster: &Cluster, name: Option<&str>) -> a
             .map(|all| all.iter().map(ToString::to_string).collect()),
     });
     api::Services {
-        frontends: frontends.collect(),
+        services: frontends.collect(),
     }
 }
 

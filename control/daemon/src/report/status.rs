@@ -55,7 +55,7 @@ pub(crate) fn status(view: &ReportView<'_>) -> Status {
         af_xdp: af_xdp(view, &router),
         networks: networks(view),
         workers: workers(&router, recent.as_ref()),
-        bpf_verdicts: bpf_verdicts(router.programs.outcomes()),
+        ebpf: bpf_verdicts(router.programs.outcomes()),
         fast_path_packets: datapaths.fast_path,
         datapaths,
         recent: recent.map(|(time, counts)| RecentTraffic {
@@ -145,7 +145,7 @@ fn workers(router: &Router, recent: Option<&(Duration, CounterSample)>) -> Vec<W
         let thread = threads.get(&index);
         let work = recent.and_then(|(time, counts)| Some((*time, counts.work.get(index)?)));
         Worker {
-            index,
+            worker: index,
             state: match health.state {
                 WorkerLiveness::Alive => WorkerState::Alive,
                 WorkerLiveness::Unresponsive => WorkerState::Unresponsive,
@@ -184,7 +184,7 @@ const fn bpf_verdicts(counts: BpfVerdictCounts) -> BpfVerdicts {
         redirected: counts.redirected,
         passed: counts.passed,
         stale: counts.stale,
-        closed: counts.closed,
+        fail_closed: counts.closed,
         spoofed: counts.spoofed,
         unknown_vtep: counts.unknown_vtep,
         tunnel_from_pod: counts.tunnel_from_pod,
@@ -193,7 +193,7 @@ const fn bpf_verdicts(counts: BpfVerdictCounts) -> BpfVerdicts {
         vlan_tagged: counts.vlan_tagged,
         malformed: counts.malformed,
         foreign_mac: counts.foreign_mac,
-        port_gone: counts.port_gone,
+        port_gone: counts.interface_gone,
         no_policy_rules: counts.unjudged,
         awaits_conntrack: counts.awaits_conntrack,
     }

@@ -155,12 +155,12 @@ fn bind_control_socket(config: &Config) -> anyhow::Result<ControlSocket> {
 /// returns a single error that lists all the fatal findings.
 fn fail_on_fatal(findings: &[Finding]) -> anyhow::Result<()> {
     for problem in findings.iter().filter(|finding| !finding.is_error()) {
-        tracing::warn!("{}", problem.text);
+        tracing::warn!("{}", problem.cause);
     }
     let refused: Vec<&str> = findings
         .iter()
         .filter(|finding| finding.is_error())
-        .map(|finding| finding.text.as_str())
+        .map(|finding| finding.cause.as_str())
         .collect();
     ensure!(refused.is_empty(), refused.join("\n"));
     Ok(())

@@ -44,7 +44,6 @@ const MAX_BACKENDS: usize = 12;
 /// The body of `/state.json`, which `page.js` reads.
 #[derive(Serialize)]
 struct PageState<'a> {
-    #[serde(rename = "now")]
     rates: NodeRates,
     /// Each datapath's share of the packets, as text.
     shares: String,
@@ -68,7 +67,6 @@ struct PageFrontend {
     #[serde(flatten)]
     frontend: Frontend,
     /// The total number of backends, including any that `frontend` leaves out.
-    #[serde(rename = "count")]
     backend_count: usize,
 }
 
@@ -194,7 +192,7 @@ fn services(state: &StateSnapshot) -> Option<PageServices> {
             (*at, Arc::new(service))
         })
         .collect();
-    let frontends = report::services(&shown, &cluster_state.cluster, None).frontends;
+    let frontends = report::services(&shown, &cluster_state.cluster, None).services;
     let rows = frontends
         .into_iter()
         .zip(shown.keys())

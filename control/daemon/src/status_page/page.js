@@ -87,7 +87,7 @@ function node(it, now) {
 }
 
 function here(state) {
-  const { now, underlay } = state;
+  const { rates: now, underlay } = state;
   const workers = now.workers.map((it, number) =>
     el(
       "div",
@@ -142,8 +142,8 @@ function services(found) {
     return el("li", {}, pod?.pod ?? at, el("span", { class: "quiet" }, pod?.node ? ` on ${pod.node}` : ""));
   };
   const card = (it) => {
-    const more = it.count - it.backends.length;
-    const count = it.count === 0 ? el("span", { class: "bad" }, "no backends") : el("span", { class: "quiet" }, plural(it.count, "backend"));
+    const more = it.backend_count - it.backends.length;
+    const count = it.backend_count === 0 ? el("span", { class: "bad" }, "no backends") : el("span", { class: "quiet" }, plural(it.backend_count, "backend"));
     return el(
       "div",
       { class: "card" },
@@ -153,7 +153,7 @@ function services(found) {
     );
   };
   // Those that nobody answers for come first.
-  const sorted = [...names.values()].sort((one, other) => (one.count > 0) - (other.count > 0));
+  const sorted = [...names.values()].sort((one, other) => (one.backend_count > 0) - (other.backend_count > 0));
   const more = found.known - names.size;
   return [
     names.size === 0 ? el("p", { class: "quiet" }, "There are no Services.") : el("div", { class: "services" }, sorted.map(card)),
@@ -167,37 +167,37 @@ function policies(found) {
   if (found.error !== undefined) {
     return el("p", { class: "quiet" }, found.error);
   }
-  if (found.names.length === 0) {
+  if (found.groups.length === 0) {
     return el("p", { class: "quiet" }, "There are no pods.");
   }
   const row = (cells, from) => {
-    const begins = found.names[from].name;
+    const begins = found.groups[from].name;
     const cell = (reach, to) => {
-      const text = `${begins} to ${found.names[to].name}: ${REACH[reach]}`;
+      const text = `${begins} to ${found.groups[to].name}: ${REACH[reach]}`;
       return el("td", { title: text }, el("span", { class: `cell ${reach}` }), el("span", { class: "unseen" }, reach));
     };
     return el("tr", {}, el("th", { scope: "row", title: begins }, `${from + 1} ${begins}`), cells.map(cell));
   };
-  const numbers = found.names.map((it, number) => el("th", { scope: "col", title: it.name }, `${number + 1}`));
+  const numbers = found.groups.map((it, number) => el("th", { scope: "col", title: it.name }, `${number + 1}`));
   const key = Object.entries(REACH).map(([reach, text]) => el("span", {}, el("span", { class: `cell ${reach}` }), ` ${text}`));
   return [
     el("p", { class: "quiet small" }, `Rows are client ${found.by_namespace ? "namespaces" : "pods"}, and columns are servers.`),
     el("div", { class: "scroll" }, el("table", { class: "matrix" }, el("thead", {}, el("tr", {}, el("td", {}), numbers)), el("tbody", {}, found.rows.map(row)))),
     el("div", { class: "key small" }, key),
-    found.left_out > 0 ? el("p", { class: "quiet" }, `${found.left_out} more namespaces`) : null,
+    found.omitted > 0 ? el("p", { class: "quiet" }, `${found.omitted} more namespaces`) : null,
   ];
 }
 
 function show(state) {
   last = state;
-  const { now, nodes } = state;
+  const { rates: now, nodes } = state;
   get("node").textContent = now.node;
   document.title = `${now.node}: ${now.ready ? "ready" : "not ready"}`;
   get("state").textContent = now.ready ? "ready" : "not ready";
   get("state").className = now.ready ? "good" : "bad";
   get("about").textContent = `viaduct ${now.version}`;
   draw("problems", state.problems, () => state.problems.map(problem));
-  draw("here", state.now, () => here(state));
+  draw("here", now, () => here(state));
   get("pods-title").textContent = plural(state.pods, "pod");
   draw("pods", now.pods, () => some("pods", now.pods, pod));
   const bad = nodes.known - nodes.healthy;

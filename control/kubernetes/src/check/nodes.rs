@@ -207,13 +207,13 @@ mod tests {
                 panic!("{words}: {found:?}");
             };
             assert!(
-                finding.is_error() && finding.text.contains(words),
+                finding.is_error() && finding.cause.contains(words),
                 "{finding:?}"
             );
         }
         let found = findings(&nodes(&VALID_NODES), &expected("workstation"));
         assert!(
-            matches!(&found[..], [it] if it.is_error() && it.text.contains("the cluster has a, b"))
+            matches!(&found[..], [it] if it.is_error() && it.cause.contains("the cluster has a, b"))
         );
     }
 
