@@ -252,6 +252,11 @@ impl Engine {
             return;
         }
         let age = ahead().map(|it| self.age_of(it).saturating_add(1)).max();
+        // Probation would rank claims that arrived together by name.
+        for rival in ahead() {
+            self.claim_history.end_probation(&rival.node, rival.key());
+            self.liveness.mark_changed(&rival.node);
+        }
         let before = self.age_of(claim);
         self.claim_history.count_from(claim, age.unwrap_or(0));
         if self.age_of(claim) == before {
