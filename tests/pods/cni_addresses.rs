@@ -105,7 +105,7 @@ fn address_exhaustion_is_reported() {
 fn moved_container_keeps_its_address() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
-    let [home, new, third] = nodes
+    let [mut home, mut new, third] = nodes
         .each_ref()
         .map(|node| bed.gossiping_agent(node, &[], 1));
     third.await_routes(&[1, 2]);
@@ -113,7 +113,7 @@ fn moved_container_keeps_its_address() {
     new.await_routes(&[1, 3]);
     let names = ["mover", "there", "client", "home"];
     let [mover, there, client, stays] = names.map(|name| bed.namespace(name));
-    let at = |agent| Runtime::new(agent);
+    let at = Runtime::new;
     at(&third).add(&Container::new(&client));
     at(&home).add(&Container::new(&stays));
     let moving = addresses(&at(&home).add(&Container::new(&mover)));
@@ -122,7 +122,8 @@ fn moved_container_keeps_its_address() {
             assert_eq!(from.ping(address, 3, 56), 3, "{address}");
         }
     };
-    let brings = |agent| at(agent).with(json!({ "runtimeConfig": { "ips": moving } }));
+    let brings =
+        |agent: &common::TestAgent| at(agent).with(json!({ "runtimeConfig": { "ips": moving } }));
     let refuses = |runtime: Runtime, container: &Container, why: &str| {
         let (_, text) = runtime.call("ADD", container).failed();
         assert!(text.contains(why), "{text}");
@@ -130,6 +131,9 @@ fn moved_container_keeps_its_address() {
     let twin = Container::new(&there);
     let undelegated = "which has not delegated it";
     refuses(brings(&new), &twin, undelegated);
+    new.kill();
+    new.start();
+    new.await_routes(&[1, 3]);
     for (address, why) in [
         (&*moving[0], undelegated),
         ("10.244.9.9", "no node's prefix"),
@@ -161,7 +165,13 @@ fn moved_container_keeps_its_address() {
         let added = brings(&new).call("ADD", &twin);
         added.success && addresses(&added.json) == moving
     });
-    refuses(brings(&home), &Container::new(&mover), "is delegated to");
+    for restarts in [false, true] {
+        if restarts {
+            home.kill();
+            home.start();
+        }
+        refuses(brings(&home), &Container::new(&mover), "is delegated to");
+    }
     for agent in [&home, &third] {
         wait_for("the routes to the container's new node", || {
             singles
@@ -184,8 +194,10 @@ fn moved_container_keeps_its_address() {
 #[test]
 fn the_first_holder_keeps_its_ip_and_interface_and_may_share_its_mac() {
     let mut bed = Testbed::new();
-    let (node, mut agent) = one_agent_with(&mut bed, &AgentSetup::default());
-    let (pod, spare) = (bed.pod(&node, "cmd", 8), bed.pod(&node, "spare", 9));
+    let node = bed.node(1, 1);
+    let [pod, spare, of_file] =
+        [("cmd", 8), ("spare", 9), ("file", 10)].map(|(name, n)| bed.pod(&node, name, n));
+    let mut agent = bed.agent(&node, &[&of_file], &[], LONG_HEARTBEAT);
     let insides = ["first", "twin", "late"].map(|name| bed.namespace(name));
     let [first, twin, late] = insides.each_ref().map(Container::new);
     let runtime = Runtime::new(&agent);
@@ -203,6 +215,7 @@ fn the_first_holder_keeps_its_ip_and_interface_and_may_share_its_mac() {
         (&insides[0], "10.244.1.6"),
         (&insides[1], "10.244.1.7"),
         (&pod.namespace, "10.244.1.8"),
+        (&of_file.namespace, "10.244.1.10"),
     ];
     let _servers = holders.map(|(namespace, ip)| namespace.serve(ip, &[80]));
     for restarts in [false, true] {
@@ -216,7 +229,7 @@ fn the_first_holder_keeps_its_ip_and_interface_and_may_share_its_mac() {
             let (succeeded, why) = agent.command(&add(&spare.interface, ip));
             assert!(!succeeded && why.contains(ip), "{why}");
         }
-        for interface in [of_container, &pod.interface] {
+        for interface in [of_container, &pod.interface, &of_file.interface] {
             let (succeeded, why) = agent.command(&add(interface, &spare.v4()));
             assert!(!succeeded && why.contains(interface), "{why}");
         }

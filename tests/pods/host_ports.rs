@@ -216,6 +216,7 @@ fn a_pod_cannot_take_the_port_of_another_pod_the_agent_or_the_host() {
     });
     let free = [
         mapping(8080, "tcp", None),
+        mapping(8081, "tcp", Some("192.0.2.1")),
         mapping(22, "udp", None),
         mapping(22, "tcp", Some("fd00:99::1")),
         mapping(53, "udp", Some("192.0.2.1")),
@@ -224,6 +225,7 @@ fn a_pod_cannot_take_the_port_of_another_pod_the_agent_or_the_host() {
     let assert_refused = || {
         for (wanted, holder) in [
             (mapping(8080, "tcp", Some("192.0.2.1")), "shop/first"),
+            (mapping(8081, "tcp", None), "shop/first"),
             (mapping(8472, "udp", None), "VXLAN"),
             (mapping(7951, "tcp", Some("192.0.2.1")), "the metrics"),
             (mapping(22, "tcp", Some("192.0.2.1")), "a process"),

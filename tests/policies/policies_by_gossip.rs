@@ -245,6 +245,19 @@ fn container_without_a_pod_object_gets_its_namespace_policies() {
         web.namespace.ping("10.244.1.20", 1, 56) == 0
     });
     assert!(web.namespace.ping("10.244.1.21", 3, 56) > 0);
+
+    // Another Pod object lists the second container's address later.
+    let late = former.replace("old", "late").replace("1.20", "1.21");
+    cluster.write_manifest(1, "late.yaml", &late);
+    let agent = &mut cluster.agents[0];
+    agent.kill();
+    agent.start();
+    for (address, ..) in containers {
+        let why_command = format!("policy why {address} {} 8080", db.v4());
+        wait_for(&format!("{address} to lack the labels"), || {
+            agent.command(&why_command).1.starts_with("denied")
+        });
+    }
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Tests of memif ports that `pod add` requests.
 
+use socket2::{Domain, SockAddr, Socket, Type};
 use viaduct_router::memif::{Client, ClientOptions};
 
 use super::rig::{PORT, exchange, open};
 use crate::common::{
     AgentSetup, LONG_HEARTBEAT, MEMIF_CONFIG, Pod, SMALL, TestAgent, TestAttachMode, Testbed,
-    Transport,
+    Transport, wait_for,
 };
 
 const NAME: &str = "by-command";
@@ -61,7 +62,20 @@ fn add_and_restart(released: Option<String>) {
     check(&agent);
     agent.kill();
     pod.namespace.await_no_memif_tap();
+    // A process of the pod binds the name first, and has it until it closes its socket.
+    let squatter = pod.namespace.enter(|| {
+        let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+        socket
+            .bind(&SockAddr::unix("\0viaduct/memif")?)
+            .map(|()| socket)
+    });
+    let squatter = squatter.expect("bound");
     agent.start();
+    wait_for("the conflict", || {
+        (agent.memif(&pod).error).is_some_and(|it| it.contains("in use"))
+    });
+    drop(squatter);
+    wait_for("the socket", || agent.memif(&pod).listening);
     check(&agent);
     assert_eq!(agent.memif(&pod).ports, format!("udp:{PORT},esp"));
 
