@@ -1,5 +1,6 @@
 //! Tests of `[[source_grants]]`, with a pod that routes a VPN's addresses.
 
+use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use serde_json::json;
 
 use crate::common::{
     AgentSetup, Container, Namespace, Pod, Runtime, TestAttachMode, Topology, TopologyBuilder,
-    address_echo_server, observed_source, wait_for,
+    address_echo_server, observed_source, probe_addresses, vtep_mac, wait_for,
 };
 
 /// An address of each family in a namespace.
@@ -16,6 +17,7 @@ type End<'a> = (&'a Namespace, [String; 2]);
 const PODS: [(u8, &str); 3] = [(1, "vpn"), (1, "near"), (2, "far")];
 const GRANTED: [&str; 2] = ["10.8.0.2", "fd08::2"];
 const GATEWAY: [&str; 2] = ["10.244.1.1", "fd00:10:244:1::1"];
+const LAST: [&str; 2] = ["10.244.1.255", "fd00:10:244:1:ffff:ffff:ffff:ffff"];
 const OTHER_NODE: [&str; 2] = ["192.0.2.2", "fd00:99::2"];
 
 /// Returns a grant whose last prefix has the nodes' addresses.
@@ -198,17 +200,8 @@ fn grants_hold_with_long_lists_of_prefixes() {
     check_grant(cluster);
 }
 
-#[test]
-fn deny_rules_cover_the_granted_sources_of_a_pod() {
-    let more = format!("policies = true\n{}", grant("shop/veth-v*"));
-    let cluster =
-        TopologyBuilder::<2>::new().start_with_cni(PODS, &setup(&more, None), |_| json!({}));
-    let [vpn, near, far] = &cluster.pods;
-    let granted = route_to_vpn(&cluster.nodes[0].namespace, vpn);
-    await_exchange(&granted, &own(near), GRANTED);
-    await_exchange(&granted, &own(far), GATEWAY);
-    await_exchange(&own(near), &granted, [&near.v4(), &near.v6()]);
-
+/// Denies the traffic between the pod `vpn` and all other pods.
+fn deny_vpn(cluster: &Topology<3>) {
     let pods = |operator: &str| {
         let app = json!({ "key": "app", "operator": operator, "values": ["vpn"] });
         json!({ "pods": { "namespaceSelector": {}, "podSelector": { "matchExpressions": [app] } } })
@@ -223,6 +216,20 @@ fn deny_rules_cover_the_granted_sources_of_a_pod() {
         },
     });
     cluster.bed.manifest("policy.yaml", &policy.to_string());
+}
+
+#[test]
+fn deny_rules_cover_the_granted_sources_of_a_pod() {
+    let more = format!("policies = true\n{}", grant("shop/veth-v*"));
+    let cluster =
+        TopologyBuilder::<2>::new().start_with_cni(PODS, &setup(&more, None), |_| json!({}));
+    let [vpn, near, far] = &cluster.pods;
+    let granted = route_to_vpn(&cluster.nodes[0].namespace, vpn);
+    await_exchange(&granted, &own(near), GRANTED);
+    await_exchange(&granted, &own(far), GATEWAY);
+    await_exchange(&own(near), &granted, [&near.v4(), &near.v6()]);
+
+    deny_vpn(&cluster);
     for (from, to) in [
         (&granted, &own(near)),
         (&granted, &own(far)),
@@ -233,6 +240,86 @@ fn deny_rules_cover_the_granted_sources_of_a_pod() {
         });
     }
     await_exchange(&own(near), &own(far), [&near.v4(), &near.v6()]);
+}
+
+fn start_with_cilium_policies(attach_mode: Option<TestAttachMode>) -> Topology<3> {
+    let keys = "policies = true\ncilium_policies = true\nservices = true";
+    let more = format!(
+        "{keys}\n{}",
+        grant("veth-vpn").replace("['v", "['shop/veth-vpn', 'v")
+    );
+    TopologyBuilder::new().start(PODS, &setup(&more, attach_mode))
+}
+
+#[test]
+fn denying_a_granted_pod_spares_the_external_clients_of_its_node() {
+    let cluster = start_with_cilium_policies(None);
+    let [vpn, _, far] = &cluster.pods;
+    let granted = route_to_vpn(&cluster.nodes[0].namespace, vpn);
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: far, namespace: shop}, \
+        spec: {clusterIPs: [10.96.0.9, 'fd00:96::9'], type: NodePort, selector: {app: far}, \
+        ports: [{port: 8080, nodePort: 30080}]}}";
+    cluster.bed.manifest("service.yaml", service);
+    let _server = address_echo_server(&far.namespace);
+    let await_clients = |when: &str, seen_as: [Option<&str>; 2]| {
+        for (node, expected) in ["192.0.2.1", "fd00:99::1"].into_iter().zip(seen_as) {
+            wait_for(&format!("the NodePort of {node} {when}"), || {
+                let seen = probe_addresses(&cluster.outside, node, 30080);
+                seen.as_ref().map(|it| &*it.1) == expected
+            });
+        }
+    };
+    await_clients("without a policy", GATEWAY.map(Some));
+    wait_for("the grant", || exchange(&granted, &own(far)).1 == 2);
+
+    // The Node has the annotation of release 0.3.0, whose granted sources share the gateway.
+    deny_vpn(&cluster);
+    await_clients("with the old annotation", [None; 2]);
+    assert_dropped(&granted, &own(far));
+
+    let nodes = fs::read_to_string(cluster.bed.manifests().join("nodes.yaml")).expect("a file");
+    let mac = format!(r#"{}\""#, vtep_mac(1));
+    let nodes = nodes.replace(&mac, &format!(r#"{mac},\"snat_grants_to_last\":true"#));
+    cluster.bed.manifest("nodes.yaml", &nodes);
+    await_clients("with the new annotation", GATEWAY.map(Some));
+    assert_dropped(&granted, &own(far));
+    for agent in &cluster.agents {
+        let (_, why) = agent.command(&format!("policy why {} {} 53/udp", GRANTED[0], far.v4()));
+        assert!(why.starts_with("denied") && why.contains(LAST[0]), "{why}");
+    }
+}
+
+#[test]
+fn with_cilium_policies_granted_sources_get_the_last_address_unless_a_pod_has_it() {
+    for attach_mode in [None, Some(TestAttachMode::AfXdp)] {
+        let mut cluster = start_with_cilium_policies(attach_mode);
+        let ([vpn, _, far], [agent, _]) = (&cluster.pods, &mut cluster.agents);
+        let host = &cluster.nodes[0].namespace;
+        let granted = route_to_vpn(host, vpn);
+        await_exchange(&granted, &own(far), LAST);
+        agent.kill();
+        await_exchange(&granted, &own(far), LAST);
+        agent.start();
+
+        // The flows that release 0.3.0 has SNATed keep the gateway address in conntrack.
+        let [v4, v6] = GATEWAY;
+        host.run(&format!(
+            "nft add table inet old ; \
+             add chain inet old sources {{ type nat hook postrouting priority 90 ; }} ; \
+             add rule inet old sources ip saddr 10.8.0.0/24 snat ip to {v4} ; \
+             add rule inet old sources ip6 saddr fd08::/64 snat ip6 to {v6}"
+        ));
+        await_exchange(&granted, &own(far), GATEWAY);
+        host.run("nft delete table inet old");
+
+        let _pod = cluster.bed.pod(&cluster.nodes[0], "odd", 9);
+        let add = format!("pod add --interface veth-odd --address {}", LAST[1]);
+        let (_, output) = agent.command(&add);
+        wait_for(&output, || {
+            (agent.problems_text()).contains(&format!("a pod has {}", LAST[1]))
+                && exchange(&granted, &own(far)) == (vec![LAST[0].to_owned()], 1)
+        });
+    }
 }
 
 /// Both pods may send from the prefix, as keepalived needs. Only the operator's route attracts it.

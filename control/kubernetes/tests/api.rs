@@ -419,6 +419,7 @@ fn api_server_and_manifests_give_the_same_state() {
         wireguard_key: None,
         host_ports: Vec::new(),
         snat_to_gateway: false,
+        snat_grants_to_last: false,
         egress_claims: Vec::new(),
     };
     for network in [Err("no underlay".to_owned()), Ok(())] {

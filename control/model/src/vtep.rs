@@ -30,6 +30,9 @@ pub struct Vtep {
     /// Whether the node SNATs external clients to its [`viaduct_ir::gateway_address`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snat_to_gateway: bool,
+    /// Whether the node SNATs granted sources to its [`viaduct_ir::last_address`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snat_grants_to_last: bool,
     /// The egress gateways that the node serves, as unvalidated claims.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress_claims: Vec<String>,
@@ -58,6 +61,8 @@ struct VtepAnnotation {
     host_ports: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     snat_to_gateway: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    snat_grants_to_last: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     egress_claims: Vec<String>,
 }
@@ -83,6 +88,7 @@ impl Vtep {
             wireguard_key: self.wireguard_key.clone(),
             host_ports: self.host_ports.clone(),
             snat_to_gateway: self.snat_to_gateway,
+            snat_grants_to_last: self.snat_grants_to_last,
             egress_claims: self.egress_claims.clone(),
         };
         serde_json::to_string(&written).expect("it has no maps with other keys than text")
@@ -167,6 +173,7 @@ fn parse_viaduct_annotation(text: &str) -> Result<Vtep, String> {
         wireguard_key: written.wireguard_key,
         host_ports: written.host_ports,
         snat_to_gateway: written.snat_to_gateway,
+        snat_grants_to_last: written.snat_grants_to_last,
         egress_claims: written.egress_claims,
     })
 }
@@ -204,6 +211,7 @@ fn parse_flannel_annotations(annotations: &Annotations) -> Result<Option<Vtep>, 
         wireguard_key: None,
         host_ports: Vec::new(),
         snat_to_gateway: false,
+        snat_grants_to_last: false,
         egress_claims: Vec::new(),
     }))
 }
@@ -278,6 +286,7 @@ mod tests {
             wireguard_key: None,
             host_ports: Vec::new(),
             snat_to_gateway: false,
+            snat_grants_to_last: false,
             egress_claims: Vec::new(),
         }
     }

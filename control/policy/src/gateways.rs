@@ -1,15 +1,25 @@
-//! The gateway addresses, to which nodes with Cilium's policies SNAT external clients.
+//! The gateway addresses, to which nodes with Cilium's policies SNAT external clients, and
+//! the podCIDRs' last addresses, to which they SNAT granted sources.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use viaduct_ir::{PolicyPeers, RuleMatch, changes, gateway_address};
+use viaduct_ir::{PolicyPeers, RuleMatch, changes, gateway_address, last_address};
 use viaduct_model::{Cluster, ObjectName, Objects, Pod};
 
-/// The gateway addresses of all nodes.
+/// The last address of a node's podCIDR.
+#[derive(Debug, PartialEq, Eq)]
+struct LastAddress {
+    address: IpAddr,
+    /// Whether the node advertises that its granted sources have this address.
+    is_advertised: bool,
+}
+
+/// The gateway and last addresses of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Gateways {
+    by_gateway: BTreeMap<IpAddr, LastAddress>,
     all: BTreeSet<IpAddr>,
     /// Whether any node is known to have Cilium's policies on.
     is_on: bool,
@@ -25,10 +35,20 @@ impl Gateways {
         let mut vteps = cluster.nodes.values().filter_map(|it| it.vtep.as_ref());
         // The host's addresses are known only if Cilium's policies are on.
         let is_on = !cluster.host.1.is_empty() || vteps.any(|it| it.snat_to_gateway);
-        let nodes = cluster.nodes.values();
-        let all = nodes.flat_map(|it| [false, true].map(|v6| gateway_address(&it.prefixes, v6)));
-        let has_changed = std::mem::replace(&mut self.all, all.flatten().collect()) != self.all;
+        let found = cluster.nodes.values().flat_map(|node| {
+            [false, true].map(|ipv6| {
+                let last = LastAddress {
+                    address: last_address(&node.prefixes, ipv6)?,
+                    is_advertised: node.vtep.as_ref().is_some_and(|it| it.snat_grants_to_last),
+                };
+                Some((gateway_address(&node.prefixes, ipv6)?, last))
+            })
+        });
+        let found = found.flatten().collect();
+        let has_changed = std::mem::replace(&mut self.by_gateway, found) != self.by_gateway;
         if has_changed {
+            let pairs = self.by_gateway.iter();
+            self.all = pairs.flat_map(|(it, last)| [*it, last.address]).collect();
             self.find_taken(&cluster.pods);
         }
         std::mem::replace(&mut self.is_on, is_on) != is_on || has_changed
@@ -48,29 +68,65 @@ impl Gateways {
         std::mem::replace(&mut self.taken, taken) != self.taken
     }
 
-    /// Widens each overlay address in the CIDRs of `rules` to cover the node's gateway address. An
-    /// `ipBlock` thus treats SNATed clients alike with and without Cilium's policies.
+    /// Returns the addresses to deny for the granted sources of the node that has `gateway`. The
+    /// last address is always among them, because the annotation can be late.
+    pub(crate) fn granted_sources(&self, gateway: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let last = self.by_gateway.get(&gateway);
+        let gateway = last.filter(|it| !it.is_advertised).map(|_| gateway);
+        let both = gateway.into_iter().chain(last.map(|it| it.address));
+        both.filter(|it| !self.taken.contains(it))
+    }
+
+    /// Widens each overlay address in the CIDRs of `rules` to cover the node's gateway address, and
+    /// that to cover its last address. An `ipBlock` thus treats SNATed clients alike with and
+    /// without Cilium's policies.
     pub(crate) fn include_in(&self, rules: &mut [RuleMatch]) {
-        for peers in rules.iter_mut().flat_map(|it| &mut it.peers) {
-            if let PolicyPeers::Block { prefix, except } = peers {
+        for rule in rules {
+            let mut added = Vec::new();
+            for peers in &mut rule.peers {
+                let PolicyPeers::Block { prefix, except } = peers else {
+                    continue;
+                };
                 *prefix = self.widened(*prefix, false).unwrap_or(*prefix);
                 for cidr in except.iter_mut() {
                     *cidr = self.widened(*cidr, true).unwrap_or(*cidr);
                 }
+                let excepted = except.iter().filter_map(|it| self.missing_last(*it, true));
+                let excepted: Vec<_> = excepted.collect();
+                let allowed = self.missing_last(*prefix, false);
+                added.extend(allowed.filter(|it| !excepted.contains(it)));
+                except.extend(excepted.into_iter().filter(|it| prefix.contains(it)));
             }
+            let blocks = added.into_iter().map(|prefix| PolicyPeers::Block {
+                prefix,
+                except: Vec::new(),
+            });
+            rule.peers.extend(blocks);
         }
+    }
+
+    /// Returns the last address of the podCIDR, if `cidr` has only its gateway address.
+    fn missing_last(&self, cidr: IpNet, denies: bool) -> Option<IpNet> {
+        let mut gateways = self.by_gateway.range(cidr.network()..=cidr.broadcast());
+        let last = gateways.next()?.1.address;
+        (!cidr.contains(&last) && self.is_source(last, denies)).then(|| last.into())
     }
 
     fn widened(&self, cidr: IpNet, denies: bool) -> Option<IpNet> {
         let pair = cidr.supernet()?;
         let (overlay, gateway) = (IpNet::from(pair.network()), pair.broadcast());
-        let is_free = !self.taken.contains(&gateway);
+        let is_node = cidr == overlay && self.by_gateway.contains_key(&gateway);
+        (is_node && self.is_source(gateway, denies)).then_some(pair)
+    }
+
+    /// Returns whether a rule has to take `address` for SNATed clients.
+    fn is_source(&self, address: IpAddr, denies: bool) -> bool {
+        let is_free = !self.taken.contains(&address);
         // The annotation can be late, and a Pod object can be stale, so a denial needs only one.
-        let is_source = if denies {
+        if denies {
             self.is_on || is_free
         } else {
             self.is_on && is_free
-        };
-        (cidr == overlay && self.all.contains(&gateway) && is_source).then_some(pair)
+        }
     }
 }

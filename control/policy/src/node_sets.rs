@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 use ipnet::IpNet;
-use viaduct_ir::{changes, gateway_address};
+use viaduct_ir::{changes, gateway_address, last_address};
 use viaduct_model::{Node, Objects, Selector};
 
 use crate::Direction;
@@ -21,7 +21,7 @@ pub(crate) enum NodeSet {
     /// The addresses of the nodes that match a selector, except the named node. At ingress, a
     /// gateway address is not its node's.
     Except(String, Selector, Direction),
-    /// The gateway addresses of one family, which stand for SNATed external clients.
+    /// The gateway and last addresses of one family, which stand for SNATed external clients.
     Gateways {
         ipv6: bool,
         except: BTreeSet<IpAddr>,
@@ -42,7 +42,7 @@ impl NodeSet {
             Self::Listed(_) => nodes.flat_map(|it| it.1.ips().listed()).collect(),
             Self::Except(.., Direction::Ingress) => nodes.flat_map(|it| sources(it.1)).collect(),
             Self::Gateways { ipv6, except } => nodes
-                .filter_map(|it| gateway_address(&it.1.prefixes, *ipv6))
+                .flat_map(|it| snat_addresses(it.1, *ipv6))
                 .filter(|it| !except.contains(it))
                 .collect(),
             _ => nodes.flat_map(|it| all_addresses(it.1)).collect(),
@@ -88,8 +88,15 @@ fn sources(node: &Node) -> impl Iterator<Item = IpAddr> {
 }
 
 fn all_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let gateway = |ipv6| gateway_address(&node.prefixes, ipv6);
-    sources(node).chain(gateway(false)).chain(gateway(true))
+    let snat = |ipv6| snat_addresses(node, ipv6);
+    sources(node).chain(snat(false)).chain(snat(true))
+}
+
+fn snat_addresses(node: &Node, ipv6: bool) -> impl Iterator<Item = IpAddr> {
+    let gateway = gateway_address(&node.prefixes, ipv6);
+    gateway
+        .into_iter()
+        .chain(last_address(&node.prefixes, ipv6))
 }
 
 /// A node's own address, and the overlay address that pods on other nodes see as the source of that

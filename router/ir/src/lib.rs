@@ -21,7 +21,7 @@ pub use bandwidth::{Policer, Shaper};
 pub use diff::changes;
 pub use dns_proxy::{DnsClient, DnsFrontend, DnsProxyPlan, ReachableDnsServer};
 pub use domains::{DnsAccess, DomainSet, NameScope, ResolvedName, domain_name};
-pub use node_ips::{NodeIps, gateway_address};
+pub use node_ips::{NodeIps, gateway_address, last_address};
 pub use policies::{
     DirectionRules, DnsRule, ExcludedPeers, HostPolicies, Isolation, PodSets, Policies,
     PolicyAction, PolicyPeers, PolicyPortRange, RuleMatch,

@@ -12,6 +12,13 @@ pub fn gateway_address(pod_cidrs: &[IpNet], ipv6: bool) -> Option<IpAddr> {
     first.hosts().find(|it| *it != first.network())
 }
 
+/// Returns the last address of a node's first podCIDR in a family. With Cilium's policies, granted
+/// sources are SNATed to it, so that denying them spares the clients at the [`gateway_address`].
+pub fn last_address(pod_cidrs: &[IpNet], ipv6: bool) -> Option<IpAddr> {
+    let first = pod_cidrs.iter().find(|it| it.addr().is_ipv6() == ipv6)?;
+    Some(first.broadcast()).filter(|it| *it != first.network())
+}
+
 /// The addresses of one node, from its Node object or from a route to it. An address may occur in
 /// several lists.
 #[derive(Clone, Copy, Debug)]

@@ -54,7 +54,7 @@ rule_drops! {
     HiddenSource "hidden-source"
         "Another program's SNAT hid an isolated pod's address before policies saw its packet.";
     NoSnatAddress "no-snat-address"
-        "An external client needed SNAT to the podCIDR's second address, which was not free.";
+        "A client needed SNAT to the podCIDR's second or last address, but a pod has it.";
     NoEgressGateway "no-egress-gateway"
         "An egress policy selected the packet, and had no working gateway; see `viaduct status`.";
     WrongEgressIp "wrong-egress-ip"

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ahash::HashMap;
 use ipnet::IpNet;
-use viaduct_ir::gateway_address;
+use viaduct_ir::{gateway_address, last_address};
 use viaduct_router::node_number;
 
 use crate::orchestrator::StateSnapshot;
@@ -23,10 +23,10 @@ pub(crate) struct CachedRoute {
 }
 
 impl CachedRoute {
-    /// Returns whether `address` is the node's own, its overlay address or its gateway address.
+    /// Returns whether `address` is the node's own, its overlay address or one for SNAT.
     pub(crate) fn is_host(&self, address: IpAddr) -> bool {
-        let gateway = gateway_address(&[self.prefix], address.is_ipv6());
-        self.starts_with_host && (address == self.prefix.network() || Some(address) == gateway)
+        let snat = [gateway_address, last_address].map(|it| it(&[self.prefix], address.is_ipv6()));
+        self.starts_with_host && (address == self.prefix.network() || snat.contains(&Some(address)))
     }
 }
 

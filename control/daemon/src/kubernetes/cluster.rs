@@ -291,6 +291,7 @@ pub(crate) fn vtep(
         wireguard_key: encryption.as_ref().map(|it| it.key.to_string()),
         host_ports: encryption.map(|it| it.host_ports).unwrap_or_default(),
         snat_to_gateway: config.cilium_policies,
+        snat_grants_to_last: config.cilium_policies,
         egress_claims,
     })
 }
@@ -383,7 +384,9 @@ mod tests {
                 vtep.to_annotation()
                     .contains(r#""host_ports":["tcp-80-81"]"#)
             );
-            assert_eq!(vtep.to_annotation().contains("snat_to_gateway"), is_on);
+            for flag in ["snat_to_gateway", "snat_grants_to_last"] {
+                assert_eq!(vtep.to_annotation().contains(flag), is_on);
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_config::Config;
-use viaduct_ir::gateway_address;
+use viaduct_ir::{gateway_address, last_address};
 use viaduct_model::{Cluster, Pod};
 use viaduct_policy::{Connection, ConnectionEnd, PolicyEvaluation, why};
 use viaduct_reconciler::sources::MergedState;
@@ -37,6 +37,7 @@ pub(crate) struct NodeAddresses {
 struct KnownNode {
     addresses: BTreeSet<IpAddr>,
     prefixes: Vec<IpNet>,
+    snat_grants_to_last: bool,
 }
 
 impl KnownNode {
@@ -54,6 +55,10 @@ impl NodeAddresses {
         let mut all = Self::default();
         for (name, node) in &cluster.nodes {
             all.add(name, node.ips().in_cluster(), &node.prefixes);
+            all.nodes
+                .entry(name.clone())
+                .or_default()
+                .snat_grants_to_last = node.vtep.as_ref().is_some_and(|it| it.snat_grants_to_last);
         }
         all
     }
@@ -92,6 +97,7 @@ impl NodeAddresses {
         let host = KnownNode {
             addresses: addresses.collect(),
             prefixes: network.map_or_else(Vec::new, |it| it.pod_prefixes.clone()),
+            snat_grants_to_last: config.cilium_policies,
         };
         self.local.clone_from(&config.node.name);
         self.nodes.insert(self.local.clone(), host);
@@ -127,10 +133,15 @@ impl NodeAddresses {
         Some(self.nodes.get(node)?.first_prefix(ipv6)?.network())
     }
 
-    /// Returns the gateway address from which a pod's granted sources reach a pod on another node.
-    pub(crate) fn gateway_source(&self, from: &Pod, to: &Pod, ipv6: bool) -> Option<IpAddr> {
+    /// Returns the address from which a pod's granted sources reach a pod on another node.
+    pub(crate) fn granted_source(&self, from: &Pod, to: &Pod, ipv6: bool) -> Option<IpAddr> {
         let node = Some(self.node_of(from)).filter(|it| *it != self.node_of(to))?;
-        gateway_address(&self.nodes.get(node)?.prefixes, ipv6)
+        let node = self.nodes.get(node)?;
+        if node.snat_grants_to_last {
+            last_address(&node.prefixes, ipv6)
+        } else {
+            gateway_address(&node.prefixes, ipv6)
+        }
     }
 
     /// Evaluates the policies of `cluster` at both ends of a connection.

@@ -112,6 +112,7 @@ mod tests {
                 wireguard_key: None,
                 host_ports: Vec::new(),
                 snat_to_gateway: false,
+                snat_grants_to_last: false,
                 egress_claims: Vec::new(),
             };
             Arc::new(Node {

@@ -112,9 +112,9 @@ impl PolicyView {
         }
         let grants = [from.address, to.address].map(|it| cluster.granted_pod(it));
         if let Some((client, server)) = grants[0].zip(server)
-            && let Some(gateway) = nodes.gateway_source(&client.pod, server, to.address.is_ipv6())
+            && let Some(source) = nodes.granted_source(&client.pod, server, to.address.is_ipv6())
         {
-            from.address = gateway;
+            from.address = source;
         }
         let connection = Connection {
             from,

@@ -3,7 +3,7 @@
 
 use viaduct_config::KubernetesConfig;
 use viaduct_gossip::GossipStatus;
-use viaduct_ir::gateway_address;
+use viaduct_ir::{gateway_address, last_address};
 use viaduct_kubernetes::is_warning_effect;
 use viaduct_reconciler::sources::{RejectedEntry, Source};
 use viaduct_reconciler::{InterfaceState, RouteState};
@@ -206,10 +206,14 @@ fn cilium(view: &ReportView<'_>) -> Option<NodeProblem> {
     }
     let prefixes = &config.networks.first()?.pod_prefixes;
     let pods = view.state.merged.wanted.interfaces.iter();
+    let has_grants = pods.clone().any(|it| !it.granted_sources.is_empty());
     let mut addresses = pods
         .filter(|it| it.network == 0)
         .flat_map(|it| &it.addresses);
-    let taken = addresses.find(|it| gateway_address(prefixes, it.is_ipv6()) == Some(**it))?;
+    let taken = addresses.find(|it| {
+        gateway_address(prefixes, it.is_ipv6()) == Some(**it)
+            || has_grants && last_address(prefixes, it.is_ipv6()) == Some(**it)
+    })?;
     let text = format!(
         "external clients cannot reach other nodes' pods: a pod has {taken}, which Cilium's \
          policies need for SNAT"

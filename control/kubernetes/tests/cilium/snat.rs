@@ -58,6 +58,16 @@ endpoints: [{addresses: [10.0.1.2], targetRef: {kind: Pod, name: db, namespace: 
 
 #[test]
 fn gateway_addresses_follow_other_nodes_settings_and_pods() {
+    check_snat_address(1);
+}
+
+#[test]
+fn last_addresses_count_as_gateway_addresses() {
+    check_snat_address(255);
+}
+
+/// Checks the verdicts on the address 10.0.3.`host`, to which node c may SNAT clients.
+fn check_snat_address(host: u8) {
     let objects = r#"---
 apiVersion: v1
 kind: Node
@@ -80,9 +90,12 @@ status: {addresses: [{type: InternalIP, address: 192.0.2.3}]}
     let deny =
         "spec: {@, ingress: [{fromEntities: [all]}], ingressDeny: [{fromEntities: [world]}]}";
     // The setting on node c, and the last byte of its pod's address.
-    let states = [("false", "9"), ("true", "9"), ("true", "1")];
+    let taken = host.to_string();
+    let states = [("false", "9"), ("true", "9"), ("true", &*taken)];
     for (rules, expected) in [
         (ip_block("192.0.2.3/32"), [false, true, false]),
+        (ip_block("10.0.3.254/32"), [false; 3]),
+        (ip_block("10.0.3.0/30, except: [10.0.3.1/32]"), [false; 3]),
         (ip_block("10.0.0.0/8, except: [10.0.3.0/32]"), [false; 3]),
         (
             policy("spec: {@, ingress: [{fromEntities: [world]}]}"),
@@ -100,7 +113,7 @@ status: {addresses: [{type: InternalIP, address: 192.0.2.3}]}
                 .ingress
                 .as_ref()
                 .expect("isolated");
-            let accepts = ingress.accepts(&all.sets, [10, 0, 3, 1].into(), Protocol::Tcp, 80);
+            let accepts = ingress.accepts(&all.sets, [10, 0, 3, host].into(), Protocol::Tcp, 80);
             assert_eq!(accepts, expected[state], "{state} {rules}");
         }
     }

@@ -1,7 +1,6 @@
 //! Extends deny rules to the granted sources of the pods that they select.
 //!
-//! No other rule matches those sources, because a node may SNAT external clients to the same
-//! gateway address.
+//! Every other rule takes those sources for external clients.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +61,7 @@ impl SubjectCompiler<'_> {
         let node = name.and_then(|it| self.pods.nodes.get(it));
         let gateway = |prefix: &IpNet| gateway_address(&node?.prefixes, prefix.addr().is_ipv6());
         let gateways = granted.prefixes.iter().filter_map(gateway);
-        let free = gateways.filter(|it| !self.pods.gateways.taken.contains(it));
-        free.map(IpNet::from).collect()
+        let sources = gateways.flat_map(|it| self.pods.gateways.granted_sources(it));
+        sources.map(IpNet::from).collect()
     }
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use viaduct_encap::ecn::Dscp;
-use viaduct_ir::gateway_address;
+use viaduct_ir::{gateway_address, last_address};
 use viaduct_netlink::{
     KernelEntry, KernelEntryKey, KernelRouteTarget, LinkInfo, LinkState, VxlanDevice, VxlanSettings,
 };
@@ -127,11 +127,14 @@ pub(super) fn own_entries(
     let (network, pods) = (inputs.network, inputs.pods);
     let mut entries = Vec::new();
     if let Some(interface) = inputs.devices.iter().next() {
-        let snat_to_gateway =
-            network.snat_to_gateway || pods.iter().any(|it| !it.pod.granted_sources.is_empty());
+        let has_grants = pods.iter().any(|it| !it.pod.granted_sources.is_empty());
+        let snat_to_gateway = network.snat_to_gateway || has_grants;
+        let snat_to_last = network.snat_to_gateway && has_grants;
+        let last = [false, true].map(|ipv6| last_address(&network.pod_prefixes, ipv6));
         let own = network
             .own_addresses()
             .chain(subnet_gateways(network, pods).filter(|_| snat_to_gateway))
+            .chain(unless_taken(last, pods).filter(|_| snat_to_last))
             .filter(|own| own.is_ipv4() || inputs.device_v6);
         entries.extend(own.map(|address| KernelEntry::Address {
             interface,
@@ -257,11 +260,19 @@ fn subnet_gateways<'a>(
     pods: &'a [PodLink<'_>],
 ) -> impl Iterator<Item = IpAddr> + 'a {
     let first = [false, true].map(|ipv6| gateway_address(&network.pod_prefixes, ipv6));
+    unless_taken(first, pods)
+}
+
+/// Returns those of `addresses` that no pod of the default network has.
+fn unless_taken<'a>(
+    addresses: [Option<IpAddr>; 2],
+    pods: &'a [PodLink<'_>],
+) -> impl Iterator<Item = IpAddr> + 'a {
     let taken = |address: &IpAddr| {
         pods.iter()
             .any(|pod| pod.pod.network == 0 && pod.pod.addresses.contains(address))
     };
-    first
+    addresses
         .into_iter()
         .flatten()
         .filter(move |address| !taken(address))

@@ -2,7 +2,7 @@
 //!
 //! The prefixes are outside the cluster, so only the kernel forwards their packets, and other pods
 //! take them for external clients. The granted pod's own policies apply to them. In the tunnel they
-//! are SNATed to the gateway address, which is neither a pod's nor a node's identity.
+//! are [SNATed](super::source_nat) to an address that is neither a pod's nor a node's identity.
 
 use ipnet::IpNet;
 use viaduct_nftables::Field::{Daddr, Iifname, Oifname, Saddr};

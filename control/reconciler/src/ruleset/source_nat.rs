@@ -5,7 +5,8 @@
 //!   this node's kernel, which can reverse the NAT, rather than to a worker. Local pods' packets
 //!   keep their source if eBPF programs track the connection ([`nat_tracking`]).
 //! - With Cilium's policies, sources that are not the host's get the [`gateway_address`] instead.
-//!   Granted sources always do.
+//! - Granted sources get an address that no external client shares: the [`last_address`] with
+//!   Cilium's policies, and otherwise the gateway address.
 //! - That SNAT runs before other source NAT, such as kube-proxy's at `srcnat`. At equal priority
 //!   the kernel runs the newest chain first, and a reply to the node's underlay IP would bypass the
 //!   tunnel.
@@ -20,7 +21,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use viaduct_fib::FAST_PATH_SNAT_PORTS;
-use viaduct_ir::gateway_address;
+use viaduct_ir::{gateway_address, last_address};
 use viaduct_nftables::Field::{
     CtDaddr, CtStatus, Daddr, Iifname, L4Proto, Mark, Oifname, Saddr, SaddrType, Sport,
 };
@@ -128,6 +129,10 @@ impl SourceNat<'_> {
             .iter()
             .flat_map(|it| of_family(&it.granted_sources, family));
         let external = if self.network.snat_to_gateway {
+            let last = last_address(&self.network.pod_prefixes, own.is_ipv6());
+            for granted in source_grants::sent(self.pods, family) {
+                rules.extend(self.snat_if_free(granted.then(&into_tunnel), last));
+            }
             into_tunnel.clone()
         } else {
             into_tunnel.clone().is_any_of(Saddr(family), granted)
@@ -177,8 +182,14 @@ impl SourceNat<'_> {
 
     /// Returns the rules that SNAT the packets of `matches` to the gateway in the family of `own`.
     fn snat_to_gateway(&self, matches: Rule, own: IpAddr) -> Vec<Rule> {
+        let gateway = gateway_address(&self.network.pod_prefixes, own.is_ipv6());
+        self.snat_if_free(matches, gateway)
+    }
+
+    /// Returns the rules that SNAT the packets of `matches` to `address`, unless a pod has it.
+    fn snat_if_free(&self, matches: Rule, address: Option<IpAddr>) -> Vec<Rule> {
         let mut pods = self.pods.iter().filter(|it| it.network == 0);
-        match gateway_address(&self.network.pod_prefixes, own.is_ipv6()) {
+        match address {
             Some(to) if !pods.any(|it| it.addresses.contains(&to)) => {
                 self.snat(matches, to, SourcePort::Random).collect()
             }

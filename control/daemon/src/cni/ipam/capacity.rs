@@ -128,12 +128,12 @@ pub(crate) fn addresses_in_cool_down(
 }
 
 /// Returns the number of allocatable addresses in a prefix. The first two addresses are reserved
-/// for the node's overlay address and the pod gateway. In IPv4, the last address is also excluded,
-/// because it is the broadcast address.
+/// for the node's overlay address and the pod gateway. The last one is IPv4's broadcast address,
+/// and the node may SNAT granted sources to it.
 pub(crate) fn allocatable_count(prefix: IpNet) -> u128 {
     let bits = u32::from(prefix.max_prefix_len() - prefix.prefix_len());
     let size = 1_u128.checked_shl(bits).unwrap_or(u128::MAX);
-    size.saturating_sub(if prefix.addr().is_ipv4() { 3 } else { 2 })
+    size.saturating_sub(3)
 }
 
 /// Checks whether `address` is in `prefix` and is not one of its reserved addresses.
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn reserved_addresses_are_not_allocatable() {
-        for (prefix, usable) in [("10.244.1.0/29", 2..=6_u8), ("fd00::/125", 2..=7)] {
+        for (prefix, usable) in [("10.244.1.0/29", 2..=6_u8), ("fd00::/125", 2..=6)] {
             let prefix: IpNet = prefix.parse().expect("a prefix");
             let given = prefix.hosts().filter(|it| is_allocatable(prefix, *it));
             let last = |it: IpAddr| match it {
