@@ -188,8 +188,8 @@ impl FastPathFib {
         })
     }
 
-    /// Records the ifindex of the interface with port ID `id`. The ifindex can be set before or
-    /// after the port is added to the fast path.
+    /// Records the ifindex of the interface with ID `id`. The ifindex can be set before or
+    /// after the interface is added to the fast path.
     ///
     /// # Errors
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
@@ -394,7 +394,7 @@ impl FastPathFib {
         let linked = self.links.contains_key(&id);
         let is_limited = interface.limits.from_pod || interface.limits.to_pod;
         let value = keys::PodInterface {
-            // A port without an interface can neither send nor receive.
+            // An interface without an ifindex can neither send nor receive.
             ifindex: self.links.get(&id).copied().unwrap_or(0),
             vni: self.vnis.get(&interface.network).copied().unwrap_or(0),
             network: interface.network.0,
@@ -464,7 +464,7 @@ impl FastPathFib {
         self.maps.all().filter_map(RepairMap::problem).collect()
     }
 
-    /// Returns the fast path's packet and byte counters for the interface `port`.
+    /// Returns the fast path's packet and byte counters for the interface `interface`.
     ///
     /// # Errors
     /// Fails if the BPF map cannot be read.
@@ -514,7 +514,7 @@ impl FastPathFib {
         }))
     }
 
-    /// Returns the port IDs of all interfaces, including the underlay interface.
+    /// Returns the IDs of all interfaces, including the underlay interface.
     pub(super) fn interfaces(&self) -> impl Iterator<Item = InterfaceId> {
         std::iter::once(InterfaceId::UNDERLAY).chain(self.interfaces.keys().copied())
     }
