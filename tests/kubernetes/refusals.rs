@@ -1,6 +1,7 @@
 //! Checks that nodes which did not see a second claim still refuse it.
 
 use std::fs;
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -258,6 +259,14 @@ fn start_with_manifests(bed: &Testbed, node: &Node) -> TestAgent {
     start(bed, node, &more)
 }
 
+/// Waits for the record of the holders, which follows gossip's join. Returns its path.
+fn await_record(bed: &Testbed, agent: &TestAgent) -> PathBuf {
+    let file = format!("{}.refused-addresses", agent.name);
+    let path = bed.state().join(file);
+    wait_for("the record of the holders", || path.exists());
+    path
+}
+
 #[test]
 fn an_edit_of_manifests_during_a_reboot_takes_no_ip() {
     let mut bed = Testbed::new();
@@ -269,6 +278,29 @@ fn an_edit_of_manifests_during_a_reboot_takes_no_ip() {
     write_manifests(&bed, true);
     agent.start();
     assert_eq!(served(&agent, "10.96.0.2"), ["shop/holder"]);
+}
+
+#[test]
+fn a_port_that_is_added_during_a_reboot_stays_with_its_holder() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let write = |ports: Value| {
+        let mut services = objects(true)["services"].take();
+        services[0]["spec"]["ports"] = ports;
+        bed.manifest(
+            "all.yaml",
+            &format!("{}\n---\n{}", services[0], services[1]),
+        );
+    };
+    write(json!([{ "port": 443 }]));
+    let mut agent = start_with_manifests(&bed, &node);
+    assert_eq!(served(&agent, "10.96.0.2"), ["shop/holder"]);
+    let stored = fs::read_to_string(await_record(&bed, &agent)).expect("a record");
+    power_off(&mut agent);
+    write(json!([{ "name": "a", "port": 443 }, { "name": "b", "port": 80 }]));
+    agent.start();
+    assert_eq!(served(&agent, "10.96.0.2"), ["shop/holder"]);
+    assert_eq!(stored, include_str!("../compat/version-1-held.refused"));
 }
 
 #[test]
@@ -295,10 +327,10 @@ fn an_upgrade_leaves_a_contested_ip_to_the_oldest_service() {
     let node = bed.node(1, 1);
     write_manifests(&bed, true);
     let mut agent = start_with_manifests(&bed, &node);
+    let record = await_record(&bed, &agent);
     agent.kill();
     // Release 0.3.0 has no such file.
-    let file = format!("{}.refused-addresses", agent.name);
-    fs::remove_file(bed.state().join(file)).expect("removed");
+    fs::remove_file(record).expect("removed");
     for _ in 0..2 {
         agent.start();
         assert_eq!(served(&agent, "10.96.0.2"), ["shop/old"]);

@@ -39,6 +39,16 @@ fn held_entry(name: &ObjectName, address: IpAddr) -> String {
     format!("{} held", address_refusal(name, address))
 }
 
+/// Returns the start of the state file's entry for a holder's ports. The [`port_words`] follow.
+fn ports_entry(name: &ObjectName) -> String {
+    format!("{name} ports")
+}
+
+fn port_words(service: &Service) -> impl Iterator<Item = String> {
+    let all = ports(service).into_iter();
+    all.map(|(protocol, port)| format!("{protocol}/{port}"))
+}
+
 /// One Service's claim to one address.
 struct Claim<'a> {
     name: &'a ObjectName,
@@ -121,7 +131,17 @@ impl Holders {
 
     /// Returns whether a Service has changed so that it may not fit beside its IP's other Services.
     pub(super) fn is_edited(&self, name: &ObjectName, service: &Service) -> bool {
-        let Some(old) = self.previous.as_ref().and_then(|it| it.get(name)) else {
+        let Some(previous) = &self.previous else {
+            let start = ports_entry(name);
+            let entry = self.entries.range(start.clone()..).next();
+            return entry
+                .and_then(|it| it.strip_prefix(&start))
+                .is_some_and(|words| {
+                    let old: BTreeSet<_> = words.split(' ').collect();
+                    port_words(service).any(|it| !old.contains(it.as_str()))
+                });
+        };
+        let Some(old) = previous.get(name) else {
             return false;
         };
         let sharing = |it: &Service| {
@@ -245,6 +265,10 @@ impl Holders {
             let all = service.balanced.iter().chain(&service.external);
             let held = all.filter(|it| !self.unordered.contains(&(name.clone(), **it)));
             entries.extend(held.map(|it| held_entry(name, *it)));
+            if !(service.balanced.is_empty() && service.external.is_empty()) {
+                let words = [ports_entry(name)].into_iter().chain(port_words(service));
+                entries.insert(words.collect::<Vec<_>>().join(" "));
+            }
         }
         // Even an empty file tells the next agent that it is no upgrade.
         let is_first = self.previous.replace(granted.clone()).is_none();

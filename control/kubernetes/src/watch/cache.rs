@@ -402,6 +402,21 @@ mod tests {
     }
 
     #[test]
+    fn version_4_holds_the_node_that_has_copied_a_mac() {
+        let text = include_str!("../../../../tests/compat/version-4-macs.cluster");
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("node.cluster");
+        fs::write(&file, text).expect("written");
+        let (mut cluster, at) = read(&file).expect("it can be read");
+        viaduct_model::Admission::default().apply(&mut cluster);
+        let copiers = cluster.nodes.values().map(|it| it.has_copied_mac);
+        assert!(copiers.eq([true, false]));
+        let mut saved = CacheFile::new(&file);
+        saved.write(&cluster, at, false).expect("written");
+        assert_eq!(fs::read_to_string(&file).expect("text"), text);
+    }
+
+    #[test]
     fn version_5_is_written_only_with_egress_policies_on() {
         let text = include_str!("../../../../tests/compat/version-5.cluster");
         let directory = tempfile::tempdir().expect("a directory");
