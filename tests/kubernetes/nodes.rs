@@ -6,7 +6,7 @@ use viaduct_api::routes::Source;
 
 use crate::common::{
     Container, Pod, Runtime, TestAgent, TestCa, Testbed, VtepAnnotation, addresses, pod_prefixes,
-    wait_for,
+    vtep_mac, wait_for,
 };
 
 /// Pings from `one` to `other` over IPv4 and IPv6, and asserts that the agent's datapath forwarded
@@ -242,4 +242,21 @@ fn ipam_skips_addresses_allocated_by_another_plugin() {
     });
     assert_eq!(allocated[0], ["10.244.1.3", "fd00:10:244:1::2"]);
     assert_eq!(allocated[1], ["10.244.1.4", "fd00:10:244:1::4"]);
+}
+
+#[test]
+fn a_later_nodes_annotation_takes_no_mac() {
+    let mut bed = Testbed::new();
+    let [node, _holder, _copier] = [1, 2, 3].map(|n| bed.node(n, 1));
+    let object = |n| bed.dual_stack_node(n, VtepAnnotation::Viaduct);
+    bed.manifest("nodes.yaml", &[1, 2].map(object).join("---\n"));
+    bed.manifest("copier.yaml", &object(3));
+    let mut agent = bed.service_agent_with(&node, &[], "");
+    agent.await_routes(&[2, 3]);
+    let copy = object(3).replace(&vtep_mac(3), &vtep_mac(2));
+    bed.manifest("copier.yaml", &copy);
+    agent.await_routes(&[2]);
+    agent.kill();
+    agent.start();
+    agent.await_routes(&[2]);
 }

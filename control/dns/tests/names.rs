@@ -171,6 +171,38 @@ fn a_hostname_and_subdomain_belong_to_their_namespace() {
     }
 }
 
+/// The rivals' namespace sorts first.
+#[test]
+fn another_namespace_takes_no_name_or_ptr_record_of_a_service() {
+    let holder = "{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop}, \
+        spec: {clusterIP: 10.96.0.10}}\n---\n";
+    let rivals = "{apiVersion: v1, kind: Service, metadata: {name: web, namespace: bank}, \
+        spec: {type: ExternalName, externalName: web.example}}\n---\n\
+        {apiVersion: v1, kind: Service, metadata: {name: shop, namespace: bank}, \
+        spec: {clusterIP: None}}\n---\n\
+        {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: shop, \
+        namespace: bank, labels: {kubernetes.io/service-name: shop}}, addressType: IPv4, \
+        endpoints: [{addresses: [10.96.0.10], hostname: web}]}\n---\n";
+    let both = [holder, rivals].concat();
+    let own = "web.shop.svc.cluster.local.";
+    for first in [holder, rivals, &both] {
+        let mut names = names(&load_cluster(first));
+        names.update(&load_cluster(&both));
+        for (name, kind, data) in [
+            (own, RecordType::A, "10.96.0.10"),
+            ("10.0.96.10.in-addr.arpa.", RecordType::PTR, own),
+            ("web.bank.svc.cluster.local.", RecordType::A, "web.example."),
+            (
+                "web.shop.bank.svc.cluster.local.",
+                RecordType::A,
+                "10.96.0.10",
+            ),
+        ] {
+            assert_eq!(record_data(&names, name, kind), [data], "{name}");
+        }
+    }
+}
+
 #[test]
 fn nxdomain_is_distinguished_from_nodata() {
     let names = names(&load_cluster(SHOP));

@@ -99,3 +99,23 @@ fn the_first_gateway_keeps_its_port_across_a_restart() {
         }
     }
 }
+
+/// With an API server, only the Gateways' Services store the target ports.
+#[test]
+fn a_gateway_keeps_the_target_port_that_another_would_pick() {
+    let listener = "{name: http, port: 80, protocol: HTTP}";
+    for rival in ["a", "z"] {
+        let service = name("viaduct", &format!("{rival}-uid-of-{rival}"));
+        let write = (GatewayWriteTarget::Service, service);
+        let picked = |compiled: &Compiled| {
+            compiled.pending_writes[&write]["spec"]["ports"][0]["targetPort"].to_string()
+        };
+        let rival = gateway(rival, listener);
+        let port = picked(&compile(&rival));
+        let both =
+            compile(&(rival + &gateway("edge", listener) + &SERVICE.replace("20000", &port)));
+        assert_ne!(picked(&both), port);
+        let served = &both.table.ports[&port.parse::<u16>().expect("a port")];
+        assert!(served.gateway.contains("edge"), "{}", served.gateway);
+    }
+}
