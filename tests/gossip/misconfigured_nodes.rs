@@ -197,6 +197,7 @@ fn a_host_is_not_ready_until_its_first_peer_responds() {
     seed.stop();
     let _seed = start(&nodes[0], CLUSTER.1);
     wait_for("the host to be ready", || host.status().ready);
+    assert!(!host.routes().routes.is_empty());
     Runtime::new(&host).add(&container);
 }
 

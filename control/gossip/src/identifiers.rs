@@ -14,11 +14,26 @@ const IDENTIFIER_BIT: u32 = 1 << 24;
 /// The dummy network whose delegation has the WireGuard key as its name.
 const WIREGUARD_KEY_VNI: u32 = 0xff_fffe;
 
-/// Returns the time from which a node counts as having its VTEP MACs in network `vni`, or the
-/// WireGuard key in that dummy network. Of two nodes with one identifier, the earlier keeps it.
-pub fn identifier_age(ages: &ClaimAges, vni: u32) -> Option<u64> {
-    let of_network = ages.iter().filter(|(it, _)| it.0 == vni | IDENTIFIER_BIT);
-    of_network.map(|(_, age)| *age).max()
+/// Returns the key under which [`ClaimAges`] has the age of a VTEP MAC in network `vni`.
+pub fn mac_claim_key(vni: u32, mac: [u8; 6]) -> ClaimKey {
+    claim_key(vni, mac_number(mac))
+}
+
+/// Returns the time from which a node counts as having its WireGuard key.
+pub fn wireguard_key_age(ages: &ClaimAges) -> Option<u64> {
+    let keys = ages
+        .iter()
+        .filter(|(it, _)| it.0 == WIREGUARD_KEY_VNI | IDENTIFIER_BIT);
+    keys.map(|(_, age)| *age).max()
+}
+
+fn claim_key(vni: u32, identifier: u64) -> ClaimKey {
+    let address = IpAddr::from(Ipv6Addr::from(u128::from(identifier)));
+    (vni | IDENTIFIER_BIT, address.into())
+}
+
+fn mac_number(mac: [u8; 6]) -> u64 {
+    mac.iter().fold(0, |all, it| (all << 8) | u64::from(*it))
 }
 
 pub(super) const fn is_identifier((vni, _): ClaimKey) -> bool {
@@ -35,8 +50,7 @@ pub(super) fn all_claims(record: &NodeRecord) -> Vec<(ClaimKey, u64)> {
     let oldest = all.iter().map(|(_, since)| *since).min();
     for network in record.networks() {
         for identifier in identifiers(network).into_iter().filter(|it| *it != 0) {
-            let address = IpAddr::from(Ipv6Addr::from(u128::from(identifier)));
-            let key = (network.vni | IDENTIFIER_BIT, address.into());
+            let key = claim_key(network.vni, identifier);
             all.push((key, oldest.unwrap_or(MAX_SECONDS)));
         }
     }
@@ -49,5 +63,5 @@ fn identifiers(network: &NetworkPart) -> [u64; 2] {
         let key = network.delegated.first();
         return [key.map_or(0, |it| NameHash::of(&it.to).0), 0];
     }
-    [network.mac, network.mac6].map(|mac| mac.iter().fold(0, |all, it| all << 8 | u64::from(*it)))
+    [network.mac, network.mac6].map(mac_number)
 }

@@ -44,7 +44,7 @@ pub use engine::{
     Announcement, Engine, EngineOptions, ForgetError, GossipEvent, Membership, NodeSnapshot,
     OneWayPeer, OwnRejections, RejectedRecord, SwimTimings,
 };
-pub use identifiers::identifier_age;
+pub use identifiers::{mac_claim_key, wireguard_key_age};
 pub use identity::{
     IdentityError, NodeIdentity, load_key, load_or_create_node_key, raise_claim_timestamps, random,
     unix_seconds, update_claim_timestamps,

@@ -134,6 +134,20 @@ mod tests {
 
     const AT: u64 = 1_800_000_000;
 
+    /// Node `a` has a claim to a MAC, and may have missed this node's claims. Node `b` has neither.
+    #[test]
+    fn identifier_claims_and_unaware_nodes_are_read_and_written() {
+        let fixture = include_bytes!("../../../tests/compat/version-2-disputes.records");
+        let mut cache = decode(fixture, AT).expect("valid");
+        let mut history = crate::claims::ClaimHistory::default();
+        history.restore(cache.nodes);
+        assert!(!history.is_aware("a") && history.is_aware("b"));
+        let mac = history.get("a", crate::mac_claim_key(1, [2, 0, 0, 0, 0, 1]));
+        assert_eq!(mac.map(|it| (it.first_seen, it.since)), Some((Some(AT), 5)));
+        cache.nodes = history.to_persisted();
+        assert_eq!(encode(&cache, AT).expect("short"), fixture);
+    }
+
     #[test]
     fn cache_round_trips_and_rejects_corrupt_or_expired_files() {
         let directory = tempfile::tempdir().expect("a directory");

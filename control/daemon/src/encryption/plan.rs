@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use viaduct_config::{Config, EncryptionConfig, WIREGUARD_KEY_VNI};
-use viaduct_gossip::{Exclusion, GossipNodes, identifier_age};
+use viaduct_config::{Config, EncryptionConfig};
+use viaduct_gossip::{Exclusion, GossipNodes, wireguard_key_age};
 use viaduct_ir::{Frontend, Protocol, Services, changes};
 use viaduct_kubernetes::RefusalFile;
 use viaduct_model::{Cluster, HostPort};
@@ -189,6 +189,8 @@ pub(super) struct Plan {
     pub(super) unknown_host_ports: Vec<u16>,
     /// `NAME KEY` for each node that advertises another node's key.
     pub(super) copied_keys: BTreeSet<String>,
+    /// The node that had this node's key first.
+    pub(super) key_holder: Option<String>,
     /// Whether this node is a clone. Its handshakes would replace the original's sessions.
     is_clone: bool,
 }
@@ -233,16 +235,33 @@ impl Plan {
         let copiers: BTreeSet<&str> = (witnessed.iter().flatten())
             .filter_map(|it| Some(it.split_once(' ')?.0))
             .collect();
-        plan.reject_shared_keys(self, refused, own_key, |name| {
+        let seniority = |name: &str| {
             let node = inputs.cluster.as_ref().and_then(|it| it.nodes.get(name));
             let peer = inputs.gossip.as_ref().and_then(|it| it.get(name));
             (
                 copiers.contains(name),
                 node.is_none(),
                 node.map(|it| it.created),
-                peer.and_then(|it| identifier_age(&it.ages, WIREGUARD_KEY_VNI)),
+                peer.and_then(|it| wireguard_key_age(&it.ages)),
+                name.to_owned(),
             )
+        };
+        let me = &config.node.name;
+        let mut rivals = wanted.origins.iter().filter_map(|origin| {
+            let name = origin.node.as_ref()?;
+            (inputs.advertised_key(origin) == Ok(own_key)).then_some((name, origin.source))
         });
+        plan.key_holder = rivals.find_map(|(name, source)| {
+            let node = Some(me.clone());
+            // A node does not advertise a new key while another node has it.
+            let is_held_back = inputs.advertised_key(&RouteOrigin { source, node }) != Ok(own_key);
+            let has_changed =
+                self.nodes.contains_key(name) && self.key_holder.as_ref() != Some(name);
+            let is_first = is_held_back || (!has_changed && seniority(name) < seniority(me));
+            let was_refused = refused.claims().contains(&format!("{name} {own_key}"));
+            (is_first && !was_refused).then(|| name.clone())
+        });
+        plan.reject_shared_keys(self, refused, own_key, seniority);
         // A node cannot block another one's address.
         let known: BTreeSet<_> = plan.nodes.values().flat_map(|it| &it.addresses).collect();
         plan.blocked.retain(|it| !known.contains(it));
@@ -412,7 +431,9 @@ impl Plan {
             let owner = owners.entry(key).or_insert_with(|| name.clone());
             if owner != name {
                 node.key = Err(format!("it has the same key as {owner}"));
-                self.copied_keys.insert(format!("{name} {key}"));
+                if self.key_holder.as_ref() != Some(name) {
+                    self.copied_keys.insert(format!("{name} {key}"));
+                }
             }
         }
     }

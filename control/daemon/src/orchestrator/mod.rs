@@ -228,7 +228,7 @@ impl Orchestrator {
         }
         let config = inputs.desired.config();
         let mut nodes = inputs.gossip.iter().flat_map(|it| it.iter());
-        if nodes.any(|(name, node)| *name != config.node.name && node.answers) {
+        if nodes.any(|(name, node)| *name != config.node.name && node.answers && !node.is_pending) {
             self.joined.get_or_insert_with(Instant::now);
         }
         let synced = if config.has_api_servers() {

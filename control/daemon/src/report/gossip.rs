@@ -184,6 +184,12 @@ pub(super) fn problems(status: &GossipStatus, state: &StateSnapshot) -> Vec<Node
             Some(fix.to_owned()),
         ));
     }
+    let lacks_routes = state.merged.is_joining && !state.merged.has_node_route();
+    if lacks_routes && status.nodes.len() > 1 && !status.awaits_first_peer && !state.has_node() {
+        let text = "this node is still learning the other nodes' routes".to_owned();
+        let fix = "wait a few seconds".to_owned();
+        all.push(NodeProblem::serious(Subject::Gossip, text, Some(fix)));
+    }
     let has_peers = has_configured_peers(state.desired.config());
     let silent = status.configured.iter().filter(|_| has_peers);
     all.extend(silent.filter_map(|peer| never_answered(status, peer)));

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use viaduct_config::derive_vtep_mac;
 use viaduct_encap::MacAddr;
-use viaduct_gossip::{NetworkPart, identifier_age};
+use viaduct_gossip::{NetworkPart, mac_claim_key};
 
 use super::allowlist::Allowlist;
 use super::static_entries::{StaticNode, StaticReservations};
@@ -66,10 +66,11 @@ fn oldest_claim(node: &NodeAnnouncement) -> u64 {
 impl<'a> Merger<'a> {
     /// Returns the sort key of nodes that have the same VTEP MAC. The lowest key keeps it. No member
     /// can forge the default MAC, which derives from the node's name, or the age of a Node object.
-    /// `listed` has the Node objects, by name.
+    /// `member` has the contested MAC, and `listed` the Node objects, by name.
     fn mac_rank<'n>(
         &self,
         node: &'n NodeAnnouncement,
+        member: Option<&NetworkMember<'_>>,
         listed: &BTreeMap<&str, &ClusterNode>,
     ) -> (bool, bool, bool, bool, u64, &'n str) {
         let name = node.name();
@@ -77,14 +78,16 @@ impl<'a> Merger<'a> {
         let has_chosen_mac = node.record.networks().iter().any(|it| {
             is_local(it.vni) && [it.mac, it.mac6] != [derive_vtep_mac(name, it.vni).0; 2]
         });
-        let networks = self.sources.networks.iter();
-        let mac_ages = networks.filter_map(|it| identifier_age(&node.ages, it.vni.get()));
+        let mac_age = member.and_then(|it| {
+            let key = mac_claim_key(it.announced.vni, it.mac_over(it.vtep?).0);
+            node.ages.get(&key).copied()
+        });
         (
             node.overdue,
             has_chosen_mac,
             !listed.contains_key(name),
             listed.get(name).is_some_and(|it| it.has_copied_mac),
-            mac_ages.max().unwrap_or_else(|| oldest_claim(node)),
+            mac_age.unwrap_or_else(|| oldest_claim(node)),
             name,
         )
     }
@@ -102,9 +105,8 @@ impl<'a> Merger<'a> {
             .collect();
         let listed = self.sources.cluster.iter().flatten();
         let listed: BTreeMap<_, _> = listed.map(|it| (&*it.name, it)).collect();
-        order.sort_by_cached_key(|(_, node)| self.mac_rank(node, &listed));
-        let mut macs = BTreeMap::new();
-        let mut parts = Vec::new();
+        order.sort_by_cached_key(|(_, node)| self.mac_rank(node, None, &listed));
+        let mut candidates = Vec::new();
         for (index, node) in order {
             let Some((_, all)) = node.addresses() else {
                 continue;
@@ -139,7 +141,7 @@ impl<'a> Merger<'a> {
                     continue;
                 }
                 seen.push(network);
-                let mut part = NetworkMember {
+                let part = NetworkMember {
                     node: index,
                     network,
                     vtep,
@@ -147,24 +149,31 @@ impl<'a> Merger<'a> {
                     addresses: addresses.clone(),
                     announced,
                 };
-                if let Some((what, why)) = self.check_member(&part, vtep, statics, &mut macs) {
-                    self.report_lost_mac(node, &part, &listed);
-                    self.reject_announced(index, &what, why);
-                    continue;
-                }
-                if node.by_family
-                    && let Some(other) = self.other_family_vtep(&part)
-                {
-                    match self.check_member(&part, Some(other), statics, &mut macs) {
-                        Some((what, why)) => self.reject_announced(index, &what, why),
-                        None => part.other_vtep = Some(other),
-                    }
-                    part.addresses.retain(|address| *address != other);
-                }
-                parts.push(part);
+                candidates.push((candidates.len(), node, part));
             }
         }
-        parts
+        candidates.sort_by_cached_key(|(_, node, part)| self.mac_rank(node, Some(part), &listed));
+        let mut macs = BTreeMap::new();
+        let mut parts = BTreeMap::new();
+        for (position, node, mut part) in candidates {
+            let (index, vtep) = (part.node, part.vtep);
+            if let Some((what, why)) = self.check_member(&part, vtep, statics, &mut macs) {
+                self.report_lost_mac(node, &part, &listed);
+                self.reject_announced(index, &what, why);
+                continue;
+            }
+            if node.by_family
+                && let Some(other) = self.other_family_vtep(&part)
+            {
+                match self.check_member(&part, Some(other), statics, &mut macs) {
+                    Some((what, why)) => self.reject_announced(index, &what, why),
+                    None => part.other_vtep = Some(other),
+                }
+                part.addresses.retain(|address| *address != other);
+            }
+            parts.insert(position, part);
+        }
+        parts.into_values().collect()
     }
 
     /// Reports a conflict if `node` has this node's VTEP MAC, and the other nodes leave it to `node`.
@@ -190,7 +199,8 @@ impl<'a> Merger<'a> {
             let announced = if vtep.is_ipv4() { it.mac } else { it.mac6 };
             it.vni == network.vni.get() && announced != mac.0
         });
-        let is_ahead = is_held_back || self.mac_rank(node, listed) < self.mac_rank(me, listed);
+        let rank = |it| self.mac_rank(it, Some(part), listed);
+        let is_ahead = is_held_back || rank(node) < rank(me);
         if mac == part.mac_over(vtep) && is_ahead {
             let why = format!(
                 "node {} had it first, so other nodes do not route here",

@@ -145,6 +145,21 @@ fn a_mac_has_one_vtep() {
     );
 }
 
+/// The holder has the younger prefix, and its MAC for IPv6 is younger than the copy.
+#[test]
+fn only_the_age_of_the_contested_mac_counts() {
+    let mut copier = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
+    let mut holder = since(node("c", &["192.0.2.3"], &["10.244.3.0/24"]), 9);
+    part(&mut copier).mac = part(&mut holder).mac;
+    for (node, mac_age, mac6_age) in [(&mut copier, 20, 5), (&mut holder, 9, 30)] {
+        let network = part(node);
+        let key = |mac| viaduct_gossip::mac_claim_key(network.vni, mac);
+        let ages = [(key(network.mac), mac_age), (key(network.mac6), mac6_age)];
+        node.ages = Arc::new(ages.into());
+    }
+    assert_eq!(learned(&merged(&[copier, holder])), ["c 10.244.3.0/24"]);
+}
+
 #[test]
 fn an_older_node_cannot_take_a_default_mac() {
     let mut older = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
