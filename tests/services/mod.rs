@@ -11,6 +11,7 @@ mod mechanisms;
 mod metallb;
 mod nat_offload;
 mod service_addresses;
+mod service_claims;
 mod service_datagrams;
 mod service_limits;
 mod service_meshes;

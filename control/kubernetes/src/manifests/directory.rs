@@ -19,6 +19,7 @@ use super::file::{FileContext, ManifestFile, suggests_policy};
 use super::isolation::Isolation;
 use super::kinds::{ManifestKind, SERVICE};
 use super::reader::{self, ReadMode};
+use super::service_claims::ServiceClaims;
 use super::skipped::SkippedFiles;
 use super::stamp::{Stamp, stamp};
 use super::store::{Key, ManifestStore};
@@ -26,6 +27,7 @@ use super::text;
 use super::tree::printable;
 use super::writes::WriteWatch;
 use crate::optional_api::OptionalApi;
+use crate::refusals::RefusalFile;
 use crate::state::ClusterState;
 
 /// The maximum number of directory polls for which the objects of a deleted manifest file stay in
@@ -42,7 +44,8 @@ pub struct ManifestDirectory {
     pub service_prefixes: Vec<IpNet>,
     /// The directory that caches the last valid version of each object across restarts.
     pub cache: Option<PathBuf>,
-    /// The file that lists the objects over a size limit. It must survive a reboot.
+    /// The file that lists the objects over a size limit. It must survive a reboot. The Services
+    /// that lost a port are listed beside it, with the extension `refused-ports`.
     pub refusals: Option<PathBuf>,
 }
 
@@ -92,6 +95,7 @@ pub struct Manifests {
     /// Whether the restored files were read without a kind that this node enforces.
     lacks_kinds: bool,
     cluster_ips: Assigned,
+    service_claims: ServiceClaims,
     skipped: SkippedFiles,
     /// The error from listing the directory.
     error: Option<String>,
@@ -112,6 +116,10 @@ impl Manifests {
             .as_ref()
             .map(ManifestCache::restore)
             .unwrap_or_default();
+        let refused = (directory.refusals.as_ref())
+            .map(|it| RefusalFile::open(it.with_extension("refused-ports")));
+        let cached = (restored.files.values()).flat_map(|it| &it.store.cluster.services);
+        let service_claims = ServiceClaims::new(cached, refused.unwrap_or_default());
         let mut manifests = Self {
             directory,
             purpose,
@@ -125,6 +133,7 @@ impl Manifests {
             has_history: restored.is_complete && !restored.lacks_kinds,
             lacks_kinds: restored.lacks_kinds,
             cluster_ips: restored.cluster_ips,
+            service_claims,
             skipped: SkippedFiles::default(),
             error: None,
         };
@@ -260,8 +269,11 @@ impl Manifests {
         }
         if self.purpose.services {
             let prefixes = &self.directory.service_prefixes;
-            for mut problem in cluster_ips::assign(&mut all, prefixes, &mut self.cluster_ips) {
-                problem.location = origins.remove(&(SERVICE.name, problem.object.name.clone()));
+            let mut found = cluster_ips::assign(&mut all, prefixes, &mut self.cluster_ips);
+            found.extend(self.service_claims.resolve(&mut all.cluster.services));
+            for mut problem in found {
+                let key = (SERVICE.name, problem.object.name.clone());
+                problem.location = origins.get(&key).cloned();
                 problems.push(problem);
             }
         }

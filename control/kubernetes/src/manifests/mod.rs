@@ -5,7 +5,7 @@
 //! | Parse | `content`, `writes`, `text`, `yaml`, `tree` |
 //! | Validate and decode | `reader`, `kinds`, `schema`, `policy_schema`, `fields`, `decode` |
 //! | Fail closed | `file`, `intent`, `isolation`, `cilium`, `cache` |
-//! | Merge | `directory`, `store`, `cluster_ips`, `ip_families`, `endpoint_slices` |
+//! | Merge | `directory`, `store`, `cluster_ips`, `service_claims`, `ip_families`, `endpoint_slices` |
 //! | Report unread files | `skipped` |
 //! | List for a migration | `listing` |
 //!
@@ -29,6 +29,7 @@ mod listing;
 mod policy_schema;
 mod reader;
 mod schema;
+mod service_claims;
 mod skipped;
 mod stamp;
 mod store;
