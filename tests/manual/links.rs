@@ -1,4 +1,4 @@
-//! Links between pages, and references to pages from code.
+//! Links between pages, references to pages from code, and references to tests from a page.
 
 use std::path::Path;
 
@@ -87,4 +87,20 @@ fn pages_named_in_code_exist() {
             .map(|it| format!("{it} does not exist"))
             .collect::<Vec<_>>(),
     );
+}
+
+#[test]
+fn each_claim_names_tests_that_exist() {
+    let mut grep = needs::command("git");
+    let tests = run_ok(grep.args(["grep", "--untracked", "-hFA2", "#[test]", "--", "*.rs"]));
+    let page = std::fs::read_to_string("docs/internals/ownership.md").expect("the page");
+    let rows = page.lines().filter(|it| it.starts_with('|'));
+    let rows: Vec<_> = rows.skip(2).collect();
+    assert!(!rows.is_empty(), "the page has no table");
+    let cells = rows.iter().filter_map(|it| it.rsplit('|').nth(1));
+    let names = cells.flat_map(|it| it.split(','));
+    let names = names.map(|it| it.trim_matches([' ', '`']));
+    let missing = names.filter(|it| !tests.contains(&format!("fn {it}(")));
+    let problems: Vec<_> = missing.map(|it| format!("no test {it:?}")).collect();
+    assert_none(&problems);
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::shell;
 
 /// The manual's pages that are not directly in `docs/`.
-const OTHER_PAGES: [&str; 12] = [
+const OTHER_PAGES: [&str; 13] = [
     "README.md",
     "CHANGELOG.md",
     "SECURITY.md",
@@ -18,6 +18,7 @@ const OTHER_PAGES: [&str; 12] = [
     "docs/internals/bounds.md",
     "docs/internals/datapath.md",
     "docs/internals/gossip-protocol.md",
+    "docs/internals/ownership.md",
     "docs/internals/state.md",
     "docs/internals/testing.md",
 ];
