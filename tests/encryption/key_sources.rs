@@ -2,6 +2,8 @@
 //! key.
 
 use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
 
 use super::rig::{fast_path, install_key, key, table};
 use crate::common::{AgentSetup, CLUSTER, TestAgent, Testbed, VtepAnnotation, wait_for};
@@ -51,6 +53,36 @@ fn holders(agent: &TestAgent, n: u8) -> Vec<String> {
     peers.into_iter().map(|it| it.node).collect()
 }
 
+#[test]
+fn a_new_node_with_a_copied_key_is_not_ready() {
+    for (copier, holder) in [(1, 2), (2, 1)] {
+        let mut bed = Testbed::new();
+        let nodes = [1, 2].map(|n| bed.node(n, 1));
+        let start = |n: u8| {
+            let setup = AgentSetup {
+                more: &(bed.gossip(holder, CLUSTER) + &table(&bed, "")),
+                ..fast_path()
+            };
+            bed.agent_with(&nodes[usize::from(n) - 1], &[], &[], &setup)
+        };
+        install_key(&bed, holder);
+        let first = start(holder);
+        // Claims have the resolution of a second.
+        sleep(Duration::from_secs(1));
+        let file = |n| (bed.directory.path()).join(format!("{}.wireguard", bed.node_name(n)));
+        fs::copy(file(holder), file(copier)).expect("copied");
+        let second = start(copier);
+        let lost = "had this node's key first";
+        wait_for("the copier to be unready", || {
+            second.problems_text().contains(lost) && !second.status().ready
+        });
+        first.await_routes(&[copier]);
+        assert!(first.status().ready, "{}", first.problems_text());
+        second.assert_command("encryption rotate");
+        wait_for("the copier to be ready", || second.status().ready);
+    }
+}
+
 /// The observer starts last, so it has no memory of either key.
 #[test]
 fn a_copied_key_takes_nothing_by_gossip() {
@@ -74,6 +106,10 @@ fn a_copied_key_takes_nothing_by_gossip() {
         agent.start();
         wait_for("the copier to report the conflict", || {
             agent.problems_text().contains("the same key as this node")
+        });
+        wait_for("only the copier to be unready", || {
+            let is_ready = |n: u8| agents[usize::from(n) - 1].status().ready;
+            [copier, holder].map(is_ready) == [false, true]
         });
         let mut observer = start(3);
         for restarts in [false, true] {

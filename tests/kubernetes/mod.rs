@@ -5,6 +5,7 @@ mod cluster_discovery;
 mod installation;
 mod large_cluster;
 mod manifest_files;
+mod node_conflicts;
 mod nodes;
 mod object_limits;
 mod refusals;

@@ -30,6 +30,9 @@ pub struct Node {
     /// Whether another Node had a MAC of `vtep` first. [`Admission`](crate::Admission) sets it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_copied_mac: bool,
+    /// Whether another Node had a part of `prefixes` first. [`Admission`](crate::Admission) sets it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_copied_prefix: bool,
     /// Whether the node has flannel's annotations.
     pub flannel: bool,
     /// Whether the `NetworkUnavailable` condition is `False`. `None` if the condition is absent.

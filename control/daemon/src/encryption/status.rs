@@ -21,6 +21,8 @@ pub(crate) struct EncryptionStatus {
     pub(crate) unknown_host_ports: Vec<u16>,
     /// `NAME KEY` for each node that advertises another node's key.
     pub(crate) copied_keys: Vec<String>,
+    /// The node that had this node's key first.
+    pub(crate) key_holder: Option<String>,
 }
 
 /// The encryption of the traffic to one node.
@@ -73,6 +75,7 @@ impl EncryptionStatus {
             faults,
             unknown_host_ports: datapath.plan.unknown_host_ports.clone(),
             copied_keys: datapath.plan.copied_keys.iter().cloned().collect(),
+            key_holder: datapath.plan.key_holder.clone(),
         }
     }
 }

@@ -102,7 +102,7 @@ impl EvaluatedCase<'_> {
             let text = ended.map_or_else(|| self.describe_step(step), |end| Some(end.text.clone()));
             if let Some(text) = text {
                 steps.push(Step {
-                    step: step,
+                    step,
                     ok: ended.is_none(),
                     text,
                 });

@@ -138,19 +138,22 @@ async fn publish_status(
             it.cluster
                 .refusals_to_publish(node, &keys, &state.assigned.lost)
         });
+        let is_own_node = state.merged.other_machine.is_none();
         // The snapshot must not outlive the pause.
         drop(state);
         own.send_if_modified(|current| {
-            let new = DesiredStatus {
-                vtep: vtep.or_else(|| current.vtep.clone()),
-                flannel,
-                network: network.or_else(|| current.network.clone()),
-                refusals,
+            // The ingress proxy, a separate process, sets some fields.
+            let mut new = DesiredStatus {
                 problems: troubles,
-                services: balanced,
-                // The ingress proxy, a separate process, sets the remaining fields.
                 ..DesiredStatus::default()
             };
+            if is_own_node {
+                new.vtep = vtep.or_else(|| current.vtep.clone());
+                new.flannel = flannel;
+                new.network = network.or_else(|| current.network.clone());
+                new.refusals = refusals;
+                new.services = balanced;
+            }
             let changed = *current != new;
             *current = new;
             changed

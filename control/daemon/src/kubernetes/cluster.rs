@@ -317,9 +317,11 @@ pub(crate) fn nodes(cluster: &Cluster, me: &str) -> Vec<ClusterNode> {
 /// flannel's conventions. The nodes at both ends of the tunnel reach the same decision, because
 /// they see the same Node objects.
 fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode {
+    // A later claim counts as younger than any Node.
+    let delay = u64::from(node.has_copied_prefix) << 40;
     ClusterNode {
         name: name.to_owned(),
-        since: node.created,
+        since: node.created.saturating_add(delay),
         ready: node.ready,
         has_copied_mac: node.has_copied_mac,
         prefixes: node.prefixes.clone(),

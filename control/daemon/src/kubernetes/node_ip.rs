@@ -1,4 +1,4 @@
-//! Relates the underlay interface to the `InternalIP` of this node's Node object.
+//! Relates this host and its underlay interface to the `InternalIP` of its Node object.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,9 +6,36 @@ use std::sync::Arc;
 use anyhow::ensure;
 use nix::net::if_::InterfaceFlags;
 use viaduct_config::{Config, UnderlaySelection};
-use viaduct_model::Cluster;
+use viaduct_model::{Cluster, Node};
 
 use crate::util::host_addresses::HostAddresses;
+
+/// The machine that this node's Node object describes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum NodeMachine {
+    #[default]
+    Unknown,
+    /// This host, which has had an `InternalIP` since the agent started. Its addresses may change.
+    ThisHost,
+    /// Another machine, with this VTEP address. This host has copied its name.
+    Other(IpAddr),
+}
+
+impl NodeMachine {
+    /// Compares the Node's addresses with those that `host` reads.
+    pub(crate) fn identify(node: &Node, host: impl FnOnce() -> Option<HostAddresses>) -> Self {
+        let Some(host) = (!node.addresses.is_empty()).then(host).flatten() else {
+            return Self::Unknown;
+        };
+        let has_any = |ips: &[IpAddr]| host.all.iter().any(|it| ips.contains(&it.ip));
+        let vteps = node.vtep.as_ref().map_or(&[][..], |it| &it.addresses);
+        match vteps.first() {
+            _ if has_any(&node.addresses) => Self::ThisHost,
+            Some(vtep) if !has_any(vteps) => Self::Other(*vtep),
+            _ => Self::Unknown,
+        }
+    }
+}
 
 /// Returns whether the `InternalIP` selects the underlay interface.
 pub(super) fn selects_underlay(config: &Config) -> bool {

@@ -9,6 +9,7 @@ use viaduct_kubernetes::ClusterState;
 use viaduct_model::{Node, Objects};
 use viaduct_reconciler::UnderlayAddresses;
 
+use crate::kubernetes::node_ip::NodeMachine;
 use crate::state::desired::DesiredState;
 use crate::state::merge::MergeResult;
 use crate::util::host_addresses::HostAddresses;
@@ -31,6 +32,7 @@ pub(crate) struct Inputs {
     /// Whether the underlay interface is usable.
     pub(crate) has_underlay: bool,
     pub(crate) host: Arc<HostAddresses>,
+    pub(super) machine: NodeMachine,
     /// Whether `host` includes the interface of the default route.
     pub(crate) reads_default_interface: bool,
     /// The addresses at which the node-local DNS server responds.
@@ -51,6 +53,7 @@ impl Inputs {
             underlay,
             has_underlay: true,
             host: Arc::default(),
+            machine: NodeMachine::Unknown,
             reads_default_interface: false,
             dns: Vec::new(),
             unreachable: BTreeSet::new(),
@@ -69,7 +72,11 @@ impl Inputs {
     /// Merges the pods and routes of `desired` with those from gossip and the Node objects.
     pub(super) fn merge(&self, desired: &DesiredState) -> MergeResult {
         let gossip = self.gossip.as_deref();
-        MergeResult::new(desired, self.underlay, gossip, self.cluster.as_ref())
+        let mut merged = MergeResult::new(desired, self.underlay, gossip, self.cluster.as_ref());
+        if let NodeMachine::Other(vtep) = self.machine {
+            merged.yield_node(desired.config(), vtep);
+        }
+        merged
     }
 
     /// Replaces the Kubernetes objects, and logs their source's new problems.
@@ -93,6 +100,11 @@ impl Inputs {
     /// Reads the host's addresses, if the plan depends on them. After a failure, the last ones stay.
     pub(crate) fn read_host(&mut self) {
         let config = self.desired.config();
+        if config.has_api_servers() && self.machine != NodeMachine::ThisHost {
+            let node = self.nodes().and_then(|it| it.get(&config.node.name));
+            let machine = node.map(|it| NodeMachine::identify(it, HostAddresses::read));
+            self.machine = machine.unwrap_or_default();
+        }
         let is_needed = config.policies
             || config.load_balancer.is_some()
             || !config.node_port_addresses.is_empty();

@@ -17,6 +17,11 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let fix = "Viaduct retries every second; if this lasts, restart it";
         NodeProblem::serious(SUBJECT, text.clone(), Some(fix.to_owned()))
     });
+    let lost_key = status.key_holder.as_ref().map(|holder| {
+        let text = format!("node {holder} had this node's key first, so other nodes ignore it");
+        let fix = "run `viaduct encryption rotate` here";
+        NodeProblem::serious(SUBJECT, text, Some(fix.to_owned()))
+    });
     let nodes = || status.nodes.iter();
     let keyless = nodes().filter_map(|(name, node)| {
         let fix =
@@ -49,6 +54,7 @@ pub(super) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         NodeProblem::minor(SUBJECT, text, Some(fix.to_owned()))
     });
     faults
+        .chain(lost_key)
         .chain(unknown)
         .chain(summarize(SUBJECT, effect, total, keyless))
         .chain(summarize(

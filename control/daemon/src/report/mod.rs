@@ -17,6 +17,7 @@ mod installation;
 mod interfaces;
 pub(crate) mod memif;
 mod metrics;
+mod node_conflicts;
 mod nodes;
 mod objects;
 mod peers;

@@ -30,6 +30,7 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let mut all = datapath_health::problems(view);
     all.extend(underlay(view));
     all.extend(node_ip_mismatch(view));
+    all.extend(super::node_conflicts::problem(view));
     all.extend(state_problems(view));
     all.extend(cluster(view));
     all.extend(cilium(view));

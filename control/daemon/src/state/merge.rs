@@ -1,6 +1,7 @@
 //! Merges the pods and routes from the configuration, commands, gossip and Node objects.
 
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,6 +37,8 @@ pub(crate) struct MergeResult {
     /// Set if this node is no member of the cluster. It then assigns no address and attracts no
     /// traffic.
     pub(crate) exclusion: Option<Exclusion>,
+    /// The VTEP address of another machine, if this node's Node object describes that machine.
+    pub(crate) other_machine: Option<IpAddr>,
     /// The problems of the local pods whose datapath annotation is ignored.
     pub(crate) pod_problems: Vec<Problem>,
     /// The refused requests for memif.
@@ -69,7 +72,7 @@ impl MergeResult {
         let own_node = nodes.and_then(|it| it.get(&desired.config().node.name));
         let exclusion = own_node.and_then(|it| it.exclusion);
         if let Some(exclusion) = exclusion {
-            wanted.lost = all_prefixes_lost(desired.config(), exclusion);
+            wanted.lost = all_prefixes_lost(desired.config(), exclusion.reason());
         }
         Self {
             wanted,
@@ -77,9 +80,17 @@ impl MergeResult {
             gossip_addresses,
             is_joining: own_node.is_some_and(|it| it.is_joining),
             exclusion,
+            other_machine: None,
             pod_problems: Vec::new(),
             memif_problems: Vec::new(),
         }
+    }
+
+    /// Leaves this node's prefixes to the machine at `vtep`, which its Node object describes.
+    pub(crate) fn yield_node(&mut self, config: &Config, vtep: IpAddr) {
+        let why = format!("its Node belongs to the machine at {vtep}");
+        self.wanted.lost = all_prefixes_lost(config, &why);
+        self.other_machine = Some(vtep);
     }
 
     /// Applies the annotations of this node's pods among `pods`, and all other requests for memif.
@@ -140,13 +151,13 @@ impl MergeResult {
     }
 }
 
-fn all_prefixes_lost(config: &Config, exclusion: Exclusion) -> Vec<LostPrefix> {
+fn all_prefixes_lost(config: &Config, why: &str) -> Vec<LostPrefix> {
     let mut all = Vec::new();
     for (network, it) in config.networks.iter().enumerate() {
         all.extend(it.pod_prefixes.iter().map(|&prefix| LostPrefix {
             network,
             prefix,
-            why: exclusion.reason().to_owned(),
+            why: why.to_owned(),
         }));
     }
     all

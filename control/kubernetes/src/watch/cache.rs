@@ -409,8 +409,11 @@ mod tests {
         fs::write(&file, text).expect("written");
         let (mut cluster, at) = read(&file).expect("it can be read");
         viaduct_model::Admission::default().apply(&mut cluster);
-        let copiers = cluster.nodes.values().map(|it| it.has_copied_mac);
-        assert!(copiers.eq([true, false]));
+        let copiers = cluster
+            .nodes
+            .values()
+            .map(|it| [it.has_copied_mac, it.has_copied_prefix]);
+        assert!(copiers.eq([[true; 2], [false; 2]]));
         let mut saved = CacheFile::new(&file);
         saved.write(&cluster, at, false).expect("written");
         assert_eq!(fs::read_to_string(&file).expect("text"), text);

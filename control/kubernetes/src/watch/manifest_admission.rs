@@ -1,5 +1,5 @@
 //! Applies the size limits to manifests. Their cache has the objects as written, so the refused
-//! ones, and the holders of VTEP MACs, are listed in `NODE.refused-objects`.
+//! ones, and the holders of VTEP MACs and podCIDRs, are listed in `NODE.refused-objects`.
 
 use std::path::PathBuf;
 
@@ -29,7 +29,7 @@ impl ManifestAdmission {
             admission
         });
         admission.apply(cluster);
-        let decisions = cluster.refused_objects().chain(admission.held_macs());
+        let decisions = cluster.refused_objects().chain(admission.held_by_nodes());
         self.refused.replace(decisions.collect());
     }
 }

@@ -20,7 +20,7 @@
 //! terms.
 
 mod cilium;
-mod macs;
+mod node_claims;
 mod quota;
 mod references;
 
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use viaduct_ir::changes;
 
 use self::cilium::CiliumAdmission;
-use self::macs::{HELD_PREFIX, MacHolders};
+use self::node_claims::{NodeClaims, is_held_entry};
 use self::quota::{Limit, Limited, Quota};
 use crate::cluster::Cluster;
 use crate::endpoint_slice::EndpointSlice;
@@ -218,7 +218,7 @@ pub struct Admission {
     policy_quota: Quota<NetworkPolicy, 4>,
     service_quota: Quota<Service, 6>,
     cilium: CiliumAdmission,
-    macs: MacHolders,
+    nodes: NodeClaims,
 }
 
 impl Admission {
@@ -229,13 +229,13 @@ impl Admission {
         this
     }
 
-    /// Returns the holder of each VTEP MAC, as entries for [`Self::follow`].
-    pub fn held_macs(&self) -> impl Iterator<Item = String> {
-        self.macs.held.iter().cloned()
+    /// Returns the holder of each VTEP MAC and podCIDR, as entries for [`Self::follow`].
+    pub fn held_by_nodes(&self) -> impl Iterator<Item = String> {
+        self.nodes.held.iter().cloned()
     }
 
     /// Gives all other objects of `cluster` precedence over the `refused` ones. The entries come
-    /// from [`Cluster::refused_objects`], [`Cluster::witnessed_refusals`] or [`Self::held_macs`].
+    /// from [`Cluster::refused_objects`], [`Cluster::witnessed_refusals`] or [`Self::held_by_nodes`].
     pub fn follow(&mut self, cluster: &Cluster, refused: &BTreeSet<String>) {
         fn remove<V>(all: &mut Objects<ObjectName, V>, kind: &str, refused: &BTreeSet<String>) {
             for name in all.clone().keys() {
@@ -247,8 +247,8 @@ impl Admission {
         if refused.is_empty() {
             return;
         }
-        let held = refused.iter().filter(|it| it.starts_with(HELD_PREFIX));
-        self.macs.held.extend(held.cloned());
+        let held = refused.iter().filter(|it| is_held_entry(it));
+        self.nodes.held.extend(held.cloned());
         let mut others = cluster.clone();
         for name in refused.iter().filter_map(|it| it.strip_prefix("Node ")) {
             others.nodes.remove(name);
@@ -270,9 +270,9 @@ impl Admission {
     /// were admitted and have not grown come first.
     ///
     /// Also resolves the references in Cilium's policies that are admitted, and marks the Nodes that
-    /// have another's VTEP MAC.
+    /// have another's VTEP MAC or podCIDR.
     pub fn apply(&mut self, cluster: &mut Cluster) {
-        self.macs.apply(&mut cluster.nodes);
+        self.nodes.apply(&mut cluster.nodes);
         let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
         for (name, _, new) in changes(&policies, &cluster.policies) {
             let sized = new.map(|it| (it, policy_sizes(it)));
@@ -332,9 +332,12 @@ impl Cluster {
         problems.map(|it| it.object.to_string())
     }
 
-    /// Returns the kind and name of each Node that has another's VTEP MAC.
+    /// Returns the kind and name of each Node that has another's VTEP MAC or podCIDR.
     pub(crate) fn refused_nodes(&self) -> impl Iterator<Item = String> {
-        let copiers = self.nodes.iter().filter(|(_, it)| it.has_copied_mac);
+        let copiers = self
+            .nodes
+            .iter()
+            .filter(|(_, it)| it.has_copied_mac || it.has_copied_prefix);
         copiers.map(|(name, _)| format!("Node {name}"))
     }
 

@@ -183,6 +183,7 @@ impl Planner {
             before.nodes() == inputs.nodes()
                 && before.gossip == inputs.gossip
                 && before.underlay == inputs.underlay
+                && before.machine == inputs.machine
         });
         if has_same_nodes && !has_new_annotations {
             return false;

@@ -1,0 +1,194 @@
+//! Leaves a VTEP MAC or a podCIDR to the first Node that has it, although an older Node can be edited
+//! to claim it too.
+//!
+//! The kernel's FDB maps a MAC to one VTEP, so only one of two nodes with that MAC can have routes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use viaduct_ir::changes;
+
+use crate::node::Node;
+use crate::object::Objects;
+use crate::vtep::format_mac;
+
+/// Returns whether an entry of a claim list belongs to [`NodeClaims::held`].
+pub(super) fn is_held_entry(entry: &str) -> bool {
+    entry.starts_with("MAC ") || entry.starts_with("CIDR ")
+}
+
+/// Sets [`Node::has_copied_mac`] and [`Node::has_copied_prefix`] in successive snapshots of the
+/// Nodes.
+#[derive(Debug, Default)]
+pub(super) struct NodeClaims {
+    input: Objects<String, Node>,
+    output: Objects<String, Node>,
+    mac_copiers: BTreeSet<String>,
+    prefix_copiers: BTreeSet<String>,
+    /// `MAC VNI FAMILY ADDRESS NODE` and `CIDR PREFIX NODE` for each claim and its holder.
+    pub(super) held: BTreeSet<String>,
+}
+
+impl NodeClaims {
+    pub(super) fn apply(&mut self, nodes: &mut Objects<String, Node>) {
+        let before = std::mem::replace(&mut self.input, nodes.clone());
+        let claims = |node: Option<&Arc<Node>>| {
+            let node = node?;
+            let macs = node.vtep.as_ref().map(|it| (it.vni, it.mac, it.mac6));
+            Some((macs, node.prefixes.clone(), node.created))
+        };
+        let mut changed: Vec<_> = changes(&before, nodes).map(|it| it.0.clone()).collect();
+        if changes(&before, nodes).any(|(_, old, new)| claims(old) != claims(new)) {
+            let held = std::mem::take(&mut self.held);
+            let (macs, prefixes) = (self.decide_macs(&held), self.decide_prefixes(&held));
+            changed.extend(macs.symmetric_difference(&self.mac_copiers).cloned());
+            changed.extend(prefixes.symmetric_difference(&self.prefix_copiers).cloned());
+            (self.mac_copiers, self.prefix_copiers) = (macs, prefixes);
+        }
+        for name in changed {
+            match nodes.get(&name).map(|it| self.marked(&name, it)) {
+                Some(node) => self.output.insert(name, node),
+                None => self.output.remove(&name),
+            };
+        }
+        nodes.clone_from(&self.output);
+    }
+
+    fn marked(&self, name: &str, node: &Arc<Node>) -> Arc<Node> {
+        let mut node = Arc::clone(node);
+        let marks = [&self.mac_copiers, &self.prefix_copiers].map(|it| it.contains(name));
+        if [node.has_copied_mac, node.has_copied_prefix] != marks {
+            let node = Arc::make_mut(&mut node);
+            [node.has_copied_mac, node.has_copied_prefix] = marks;
+        }
+        node
+    }
+
+    /// Records the holder of each MAC, given those that were `held`. Returns the other claimants.
+    fn decide_macs(&mut self, held: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut claims = Vec::new();
+        for (name, node) in &self.input {
+            let Some(vtep) = &node.vtep else { continue };
+            for (family, mac) in [("IPv4", vtep.mac), ("IPv6", vtep.mac6)] {
+                let mac = format!("MAC {} {family} {}", vtep.vni, format_mac(mac));
+                let is_new = !held.contains(&format!("{mac} {name}"));
+                // A Node from the cache has the previous agent's decision.
+                claims.push((mac, (is_new, node.has_copied_mac, node.created), name));
+            }
+        }
+        claims.sort_unstable();
+        let mut copiers = BTreeSet::new();
+        for claimants in claims.chunk_by(|(one, ..), (other, ..)| one == other) {
+            let (mac, _, holder) = &claimants[0];
+            self.held.insert(format!("{mac} {holder}"));
+            copiers.extend(claimants[1..].iter().map(|(.., name)| String::clone(name)));
+        }
+        copiers
+    }
+
+    /// Like [`Self::decide_macs`], for podCIDRs, which conflict if they overlap.
+    fn decide_prefixes(&mut self, held: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut claims = Vec::new();
+        for (name, node) in &self.input {
+            for prefix in &node.prefixes {
+                let entry = format!("CIDR {prefix} {name}");
+                let rank = (!held.contains(&entry), node.has_copied_prefix, node.created);
+                claims.push((rank, name, prefix, entry));
+            }
+        }
+        claims.sort_unstable();
+        // The last address of each accepted prefix, by its first one.
+        let mut taken = BTreeMap::<IpAddr, IpAddr>::new();
+        let mut copiers = BTreeSet::new();
+        for (_, name, prefix, entry) in claims {
+            let nearest = taken.range(..=prefix.broadcast()).next_back();
+            if nearest.is_some_and(|(_, last)| *last >= prefix.network()) {
+                copiers.insert(name.clone());
+            } else {
+                taken.insert(prefix.network(), prefix.broadcast());
+                self.held.insert(entry);
+            }
+        }
+        copiers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Admission, Cluster, Node, VTEP_ANNOTATION, Vtep, claim_list};
+
+    /// Returns the Nodes `old` and `young`, which have the same MAC.
+    fn cluster() -> Cluster {
+        let vtep = r#"{"addresses":["192.0.2.1"],"vni":1,"mac":"02:00:00:00:00:01"}"#;
+        let annotations = [(VTEP_ANNOTATION.to_owned(), vtep.to_owned())].into();
+        let mut cluster = Cluster::default();
+        for (name, created) in [("old", 1), ("young", 2)] {
+            let node = Node {
+                created,
+                vtep: Vtep::from_annotations(&annotations, &mut Vec::new()),
+                ..Node::default()
+            };
+            cluster.nodes.insert(name.to_owned(), node.into());
+        }
+        cluster
+    }
+
+    #[test]
+    fn version_1_of_the_entries_is_read_and_written() {
+        let fixture = include_str!("../../../../tests/compat/version-1-nodes.refused");
+        let entries = claim_list::decode(fixture);
+        let is_marked = |namespace| crate::has_unlisted_refusals(&entries, namespace);
+        assert_eq!(["tenant", "shop"].map(is_marked), [true, false]);
+        for kind in ["MAC ", "Node "] {
+            let (mut cluster, mut admission) = (cluster(), Admission::default());
+            let listed = entries.iter().filter(|it| it.starts_with(kind));
+            admission.follow(&cluster, &listed.cloned().collect());
+            admission.apply(&mut cluster);
+            let written = admission.held_by_nodes().chain(cluster.refused_nodes());
+            let written = written.chain(["tenant/*".to_owned()]).collect();
+            assert_eq!(claim_list::encode(&written), fixture, "{kind}");
+        }
+    }
+
+    #[test]
+    fn the_first_node_keeps_an_overlapping_pod_cidr() {
+        let fixture = include_str!("../../../../tests/compat/version-1-cidrs.refused");
+        for (held, copiers) in [(fixture, [true, false]), ("version 1\n", [false, true])] {
+            let (mut cluster, mut admission) = (Cluster::default(), Admission::default());
+            let nodes = [("old", 1, "10.0.0.0/16"), ("young", 2, "10.0.2.0/24")];
+            for (name, created, prefix) in nodes {
+                let node = Node {
+                    created,
+                    prefixes: vec![prefix.parse().expect("a prefix")],
+                    ..Node::default()
+                };
+                cluster.nodes.insert(name.to_owned(), node.into());
+            }
+            admission.follow(&cluster, &claim_list::decode(held));
+            admission.apply(&mut cluster);
+            let marks = cluster.nodes.values().map(|it| it.has_copied_prefix);
+            assert!(marks.eq(copiers), "{held}");
+            let written = claim_list::encode(&admission.held_by_nodes().collect());
+            assert_eq!(written == fixture, held == fixture);
+        }
+    }
+
+    #[test]
+    fn only_a_change_of_a_claim_decides_again() {
+        let (mut input, mut claims) = (cluster().nodes, super::NodeClaims::default());
+        claims.apply(&mut input.clone());
+        // A decision would fill the list again.
+        claims.held.clear();
+        let young = input.get_mut("young").expect("a Node");
+        std::sync::Arc::make_mut(young).unschedulable = true;
+        let mut output = input.clone();
+        claims.apply(&mut output);
+        assert!(claims.held.is_empty());
+        assert!(output["young"].unschedulable && output["young"].has_copied_mac);
+
+        input.remove("old");
+        claims.apply(&mut input);
+        assert!(input.values().map(|it| it.has_copied_mac).eq([false]));
+    }
+}

@@ -1,0 +1,115 @@
+//! Checks that a host with another Node's name, address, MAC or podCIDR takes nothing, and that it
+//! alone is not ready.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::common::{
+    AgentSetup, Container, ObjectSource, Runtime, TestAgent, Testbed, local_api_config,
+    pod_prefixes, vtep_mac, wait_for,
+};
+
+/// Returns Node N, created in `year`, with the address and the VTEP MAC of the given nodes.
+fn object(bed: &Testbed, n: u8, year: u16, address: u8, mac: u8) -> Value {
+    let address = format!("192.0.2.{address}");
+    let vtep = json!({ "addresses": [address], "vni": 1, "mac": vtep_mac(mac) });
+    json!({
+        "apiVersion": "v1", "kind": "Node",
+        "metadata": {
+            "name": bed.node_name(n), "creationTimestamp": format!("{year}-01-01T00:00:00Z"),
+            "annotations": { "viaduct/vtep": vtep.to_string() },
+        },
+        "spec": { "podCIDRs": pod_prefixes(n) },
+        "status": { "addresses": [{ "type": "InternalIP", "address": address }] },
+    })
+}
+
+fn await_state(agent: &TestAgent, problem: &str, is_ready: bool) {
+    wait_for(&format!("{problem:?} with ready = {is_ready}"), || {
+        agent.problems_text().contains(problem) && agent.status().ready == is_ready
+    });
+}
+
+#[test]
+fn a_host_with_a_live_nodes_name_leaves_its_node_alone() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let container = Container::new(&bed.namespace("web"));
+    let original = object(&bed, 1, 2001, 9, 9);
+    let mut api = node.namespace.api_server(&json!({ "nodes": [original] }));
+    let setup = AgentSetup {
+        more: &local_api_config(bed.directory.path()),
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[], &[], &setup);
+    let url = format!("http://127.0.0.1:6443/api/v1/nodes/{}", agent.name);
+    let stored = || node.namespace.curl(&[&url]).expect("a response").1;
+    await_state(&agent, "belongs to the machine at 192.0.2.9", false);
+    let runtime = Runtime::new(&agent);
+    let (_, error) = runtime.call("ADD", &container).failed();
+    assert!(error.contains("192.0.2.9"), "{error}");
+    // The agent compares its Node every second.
+    sleep(Duration::from_secs(3));
+    assert!(stored().contains(&vtep_mac(9)), "{}", stored());
+
+    // The kubelet reports that the machine has moved.
+    api.apply(&json!({ "nodes": [object(&bed, 1, 2001, 1, 9)] }));
+    await_state(&agent, "", true);
+    wait_for("the annotation", || stored().contains(&vtep_mac(1)));
+    runtime.add(&container);
+}
+
+#[test]
+fn only_the_second_node_with_an_address_or_a_mac_is_not_ready() {
+    for (address, mac, what) in [(1, 2, "address"), (2, 1, "VTEP MAC")] {
+        for (year, is_first) in [(2003, true), (2001, false)] {
+            let mut bed = Testbed::new();
+            let node = bed.node(1, 1);
+            let nodes = [
+                object(&bed, 1, 2002, 1, 1),
+                object(&bed, 2, year, address, mac),
+            ];
+            let mut api = node.namespace.api_server(&json!({ "nodes": nodes }));
+            let setup = AgentSetup {
+                more: &local_api_config(bed.directory.path()),
+                ..AgentSetup::default()
+            };
+            let agent = bed.agent_with(&node, &[], &[], &setup);
+            if is_first {
+                await_state(&agent, "it is this node's own", true);
+                continue;
+            }
+            let lost = format!("node {} had the {what}", bed.node_name(2));
+            await_state(&agent, &lost, false);
+            api.apply(&json!({ "nodes": [object(&bed, 2, year, 2, 2)] }));
+            await_state(&agent, "", true);
+        }
+    }
+}
+
+#[test]
+fn an_older_node_takes_no_pod_cidr_that_it_gets_later() {
+    for uses_api in [false, true] {
+        let mut bed = Testbed::new();
+        let [node, _older, _holder] = [1, 2, 3].map(|n| bed.node(n, 1));
+        let (mut source, mut agent) = ObjectSource::start(&bed, &node, uses_api, "");
+        let mut older = object(&bed, 2, 2001, 2, 2);
+        older["spec"] = json!({});
+        source.put(&bed, "nodes", &older);
+        source.put(&bed, "nodes", &object(&bed, 3, 2002, 3, 3));
+        agent.await_routes(&[3]);
+
+        older["spec"]["podCIDRs"] = json!(pod_prefixes(3));
+        source.put(&bed, "nodes", &older);
+        let refusal = format!("of node {} is not used", bed.node_name(2));
+        await_state(&agent, &refusal, true);
+        agent.stop();
+        agent.start();
+        await_state(&agent, &refusal, true);
+        let routes = agent.query("routes").to_string();
+        let has_route = |n| routes.contains(&format!("\"192.0.2.{n}\""));
+        assert_eq!([2, 3].map(has_route), [false, true], "{routes}");
+    }
+}
