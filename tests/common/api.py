@@ -20,6 +20,7 @@ arguments.add_argument("--listen", default="127.0.0.1", help="its address")
 arguments.add_argument("--port", type=int, default=6443)
 arguments.add_argument("--certificate", help="for HTTPS: a file with it and its key")
 arguments.add_argument("--own", required=True, help="the name of the first node, which runs as many pods as each other one")
+arguments.add_argument("--own-address", default="192.0.2.1", help="the InternalIP of that node")
 arguments.add_argument("--first", type=ip_address, default="100.64.0.0", help="where the pods' addresses begin: each node has a /24")
 arguments.add_argument("--late", action="append", default=[], help="KIND:SECONDS: objects of this kind are listed that late")
 for kind in ["nodes", "pods", "services", "policies"]:
@@ -58,7 +59,7 @@ def address(n, pod):
 
 def node(n):
     prefix = f"{said.first + 256 * n}/24"
-    own = f"10.{128 + n // 256}.{n % 256}.1"
+    own = f"10.{128 + n // 256}.{n % 256}.1" if n else said.own_address
     vtep = {"addresses": [own], "vni": 1, "port": 8472, "mac": f"02:ff:00:00:{n // 256:02x}:{n % 256:02x}"}
     conditions = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"]
     return {

@@ -214,7 +214,7 @@ fn write(bed: &Testbed, name: &str, text: &str) -> PathBuf {
 }
 
 fn api_server(bed: &Testbed, node: &Node) -> Process {
-    let options = "--listen 192.0.2.3 --first 10.244.3.0";
+    let options = "--listen 192.0.2.3 --own-address 192.0.2.3 --first 10.244.3.0";
     node.namespace
         .generated_api_server(&bed.node_name(3), options)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::identifiers::{all_claims, is_identifier};
+use crate::identifiers::{ClaimKey, all_claims, is_identifier};
 use crate::node::ClaimAges;
 use crate::record::{NodeRecord, RecordContent};
 use crate::wire::Claim;
@@ -29,9 +29,6 @@ const MAX_BACKDATING_SECS: u64 = 24 * 3600;
 
 /// The VNI of a dummy claim that persists a node as [`Awareness::Unaware`]. No record can have it.
 const UNAWARE_VNI: u32 = u32::MAX;
-
-/// Identifies a claim (a prefix that a node advertises as its own) by VNI and prefix.
-pub(super) type ClaimKey = (u32, IpNet);
 
 impl Claim {
     pub(super) const fn key(&self) -> ClaimKey {

@@ -6,9 +6,13 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::claims::ClaimKey;
+use ipnet::IpNet;
+
 use crate::node::ClaimAges;
 use crate::record::{MAX_SECONDS, NameHash, NetworkPart, NodeRecord};
+
+/// Identifies the claim to a prefix or an identifier, by VNI and prefix.
+pub(super) type ClaimKey = (u32, IpNet);
 
 const IDENTIFIER_BIT: u32 = 1 << 24;
 /// The dummy network whose delegation has the WireGuard key as its name.

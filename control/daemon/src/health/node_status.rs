@@ -138,7 +138,7 @@ async fn publish_status(
             it.cluster
                 .refusals_to_publish(node, &keys, &state.assigned.lost)
         });
-        let is_own_node = state.merged.other_machine.is_none();
+        let is_own_node = state.has_node() && state.merged.other_machine.is_none();
         // The snapshot must not outlive the pause.
         drop(state);
         own.send_if_modified(|current| {

@@ -87,6 +87,16 @@ impl Inputs {
             tracing::warn!("{problem}");
         }
         self.cluster = cluster;
+        self.identify_machine();
+    }
+
+    fn identify_machine(&mut self) {
+        let config = self.desired.config();
+        if config.has_api_servers() && self.machine != NodeMachine::ThisHost {
+            let node = self.nodes().and_then(|it| it.get(&config.node.name));
+            let machine = node.map(|it| NodeMachine::identify(it, HostAddresses::read));
+            self.machine = machine.unwrap_or_default();
+        }
     }
 
     pub(crate) fn read_gossip(&mut self, gossip: Option<&GossipHandle>) {
@@ -99,12 +109,8 @@ impl Inputs {
 
     /// Reads the host's addresses, if the plan depends on them. After a failure, the last ones stay.
     pub(crate) fn read_host(&mut self) {
+        self.identify_machine();
         let config = self.desired.config();
-        if config.has_api_servers() && self.machine != NodeMachine::ThisHost {
-            let node = self.nodes().and_then(|it| it.get(&config.node.name));
-            let machine = node.map(|it| NodeMachine::identify(it, HostAddresses::read));
-            self.machine = machine.unwrap_or_default();
-        }
         let is_needed = config.policies
             || config.load_balancer.is_some()
             || !config.node_port_addresses.is_empty();

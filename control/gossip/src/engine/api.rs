@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::certificate::Certificate;
 use crate::cipher::KeyRing;
-use crate::claims::ClaimKey;
 use crate::datagram_error::DatagramError;
+use crate::identifiers::ClaimKey;
 use crate::node::ClaimAges;
 use crate::record::{NameHash, NodeRecord, RecordError};
 use crate::signature_cache::SignatureCache;

@@ -28,7 +28,7 @@ pub(super) struct Joining {
     records: usize,
     /// The rounds without the peer that this node needs. They do not count in `rounds`.
     lone_rounds: u32,
-    /// The rounds in which ballots were missing.
+    /// The rounds in which ballots, or a peer to cast them, were missing.
     ballot_rounds: u32,
 }
 
@@ -44,8 +44,12 @@ impl Engine {
     }
 
     fn has_peer(&self) -> bool {
+        self.membership.count() > 0 && self.has_other_records()
+    }
+
+    fn has_other_records(&self) -> bool {
         let me = &self.membership.me().name;
-        self.membership.count() > 0 && self.store.iter().any(|it| it.record.name != *me)
+        self.store.iter().any(|it| it.record.name != *me)
     }
 
     /// Returns whether the peers' claims are still unusable. Without a history, this node must have
@@ -85,6 +89,8 @@ impl Engine {
     pub(super) fn continue_joining(&mut self, now: Duration) {
         let table = self.store.table(TableKind::Nodes);
         let has_peer = self.has_peer();
+        // Records can outlast their sender, and then no reply or ballot follows them.
+        let has_lone_records = !has_peer && self.has_other_records();
         let lacks_ballots = self.lacks_ballots();
         let may_yield = self.may_yield_name();
         let Some(joining) = &mut self.joining else {
@@ -103,9 +109,10 @@ impl Engine {
         } else {
             joining.rounds += 1;
         }
-        joining.ballot_rounds += u32::from(lacks_ballots);
+        joining.ballot_rounds += u32::from(lacks_ballots || has_lone_records);
         let awaits_ballots = lacks_ballots && joining.ballot_rounds <= BALLOT_ROUNDS;
-        let has_records = joining.quiet_rounds > 0;
+        let has_records =
+            joining.quiet_rounds > 0 || (has_lone_records && joining.ballot_rounds > BALLOT_ROUNDS);
         if (joining.quiet_rounds < QUIET_ROUNDS && joining.rounds < MAX_ROUNDS) || awaits_ballots {
             if awaits_ballots {
                 self.review_claims(now);

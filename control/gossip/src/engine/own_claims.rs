@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use super::parts::Announcement;
 use super::{ABSENCE_WINDOW, Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
-use crate::claims::{ClaimKey, ObservationTime, overlap};
+use crate::claims::{ObservationTime, overlap};
+use crate::identifiers::ClaimKey;
 use crate::node::TAKE_OVER;
 use crate::wire::AbsenceVote;
 
