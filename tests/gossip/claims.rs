@@ -195,7 +195,8 @@ fn earlier_claim_wins_prefix_conflict() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
     let start = |n: usize, more: &str| {
-        let gossip = bed.gossip(1, CLUSTER);
+        // The first claimant is the seed. After 10 seconds without its seed, a new claim would yield.
+        let gossip = bed.gossip(2, CLUSTER);
         let network = if more.is_empty() {
             String::new()
         } else {
