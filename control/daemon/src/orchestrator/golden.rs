@@ -40,6 +40,8 @@ fn table(more: &str) -> Table {
 
 fn options(more: &str) -> AgentOptions {
     let text = fs::read_to_string(file::path("input/node.toml")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let text = text.replace("/DIRECTORY", directory.path().to_str().unwrap());
     let manifests = file::path("input/manifests");
     let text = format!("{text}manifests = '{}'\n{more}", manifests.display());
     let config = Config::parse(&text, "node.toml").unwrap_or_else(|errors| panic!("{errors}"));
