@@ -95,7 +95,7 @@ pub(super) struct WorkerIo {
     links: Vec<Box<InterfaceQueues>>,
     /// Maps an interface ID to its index in `links`.
     link_indexes: Vec<Option<usize>>,
-    /// The interface ID that stands for the upcall veth, which carries packets between the tc
+    /// The interface ID that stands for the upcall veth, which passes packets between the tc
     /// programs and this worker. This ID is higher than the ID of any other interface.
     upcall_interface: InterfaceId,
     loans: LoanBudget,
