@@ -30,6 +30,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LOGS = ROOT / "target" / "test-logs"
+# The state directory of an agent with default paths, which no test may use.
+HOST_STATE = Path("/var/lib/viaduct")
 CPUS = len(os.sched_getaffinity(0))
 E2E = "e2e"
 CORE = ["overlay", "antispoof", "exceptions", "failover"]
@@ -605,7 +607,7 @@ def main() -> int:
     for result in results:
         report(result, show_output=False)
     tests = [test for test in tests if not skip_reason(test)]
-    started = time.monotonic()
+    started, host_state = time.monotonic(), set(HOST_STATE.glob("*"))
     tests, timeout = shuffled(tests) * given.repeat, float("inf") if given.ignored else given.timeout
     phases = [
         run_with_setup(tests, given.jobs, timeout),
@@ -620,6 +622,9 @@ def main() -> int:
                         result = dataclasses.replace(result, skipped=None)
                     report(result, given.ignored)
                     results.append(result)
+    if left := sorted(set(HOST_STATE.glob("*")) - host_state):
+        print("the tests have left files behind:", *left)
+        results.append(Result(check(f"ls {HOST_STATE}"), False, 0, 0, ""))
     return summarise(results, time.monotonic() - started)
 
 

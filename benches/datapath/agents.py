@@ -33,6 +33,7 @@ CONFIGURATION = """
 node.name = "{node.name}"
 underlay.interface = "eth0"
 kubernetes.manifests = "{manifests}"
+runtime.directory = "{directory}"
 {settings}
 
 [[networks]]
@@ -41,6 +42,8 @@ vni = 1
 vtep_mac = "{node.vtep_mac}"
 cluster_prefixes = {prefixes}
 """
+# The agents' runtime directory. With the default one, they would store state outside the sandbox.
+DIRECTORY = soak.RUN / "agents"
 # The prefix of the static routes, and their number per remote node.
 ROUTES_PREFIX, ROUTES_PER_VTEP = "10.128.0.0/10", 10
 # Seconds to wait for a probe that must arrive, even under emulation, and for one that must not.
@@ -115,7 +118,8 @@ class ViaductCluster(Cluster):
         prefixes = json.dumps([CLUSTER_PREFIX, ROUTES_PREFIX] if self.routes > 1 else [CLUSTER_PREFIX])
         settings += f"\nkubernetes.services = {json.dumps(self.has_services)}"
         settings += "\nkernel_fallback.masquerade = true" if self.has_outside_server else ""
-        path.write_text(CONFIGURATION.format(node=node, manifests=self.manifests, settings=settings, prefixes=prefixes))
+        paths = {"manifests": self.manifests, "directory": DIRECTORY}
+        path.write_text(CONFIGURATION.format(node=node, settings=settings, prefixes=prefixes, **paths))
         command = sandbox.inside(node.name, self.binaries / "viaduct", "run", "--config", path)
         # A flood that measures the workers must not move to the fast path when it overloads them.
         environment = os.environ | {"VIADUCT_MAX_QUEUE_WAIT_MS": "0"}
@@ -143,11 +147,13 @@ class ViaductCluster(Cluster):
         sandbox.wait_for(f"the network of {self.name}", is_verified)
 
     def status(self, node: Node) -> Json:
-        return dict(json.loads(sandbox.run(self.binaries / "viaduct", "status", "-o", "json", "--node", node.name)))
+        agent = ("--node", node.name, "--directory", DIRECTORY)
+        return dict(json.loads(sandbox.run(self.binaries / "viaduct", "status", "-o", "json", *agent)))
 
     def add_pod(self, pod: str, node: Node) -> str:
         """Calls the CNI plugin as a container runtime does, and returns the pod's IP."""
         request = {"cniVersion": "1.1.0", "name": "bench", "type": "viaduct-cni", "node": node.name}
+        request["directory"] = str(DIRECTORY)
         environment = os.environ | {
             "CNI_COMMAND": "ADD",
             "CNI_CONTAINERID": pod,
