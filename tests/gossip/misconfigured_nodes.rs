@@ -33,9 +33,9 @@ fn start(bed: &Testbed, node: &Node, name: u8, gossip: &str) -> TestAgent {
     bed.agent_with(node, &[], &[], &setup)
 }
 
-/// Starts an agent on `node` with the configuration of `original`, in directories of its own. `state`
-/// names its gossip state directory.
-fn start_twin(bed: &Testbed, node: &Node, original: &TestAgent, state: &str) -> TestAgent {
+/// Returns a stopped agent on `node` with the configuration of `original`, in directories of its own.
+/// `state` names its gossip state directory.
+fn twin_of(bed: &Testbed, node: &Node, original: &TestAgent, state: &str) -> TestAgent {
     let root = bed.directory.path();
     // The agent only provides a `TestAgent` for the node.
     let mut twin = bed.agent_with(node, &[], &[], &AgentSetup::default());
@@ -53,7 +53,18 @@ fn start_twin(bed: &Testbed, node: &Node, original: &TestAgent, state: &str) -> 
             &format!("/{}/twin\"\n[[networks]]", bed.id),
         );
     fs::write(&twin.file, text).expect("written");
+    twin
+}
+
+/// Starts a twin whose state does not show that it is a copy.
+fn start_twin(bed: &Testbed, node: &Node, original: &TestAgent, state: &str) -> TestAgent {
+    let mut twin = twin_of(bed, node, original, state);
+    let file = format!("{state}/{}.machine", original.name);
+    let erase = || fs::remove_file(bed.directory.path().join(&file)).ok();
+    erase();
     twin.start();
+    // The original may share the directory.
+    erase();
     twin
 }
 
@@ -409,6 +420,33 @@ fn the_first_machine_keeps_its_name() {
             });
         }
     }
+}
+
+#[test]
+fn a_copied_disk_takes_no_routes_from_a_stopped_agent() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    let [observer, mut owner] = [0, 1].map(|n| bed.gossiping_agent(&nodes[n], &[], 1));
+    observer.await_routes(&[2]);
+    owner.stop();
+    let twin = twin_of(&bed, &nodes[2], &owner, "state");
+    let mut run = nodes[2].namespace.command("timeout");
+    run.args(["30", env!("CARGO_BIN_EXE_viaduct"), "run", "--config"]);
+    let output = run.arg(&twin.file).output().expect("it runs");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("copied from the machine"), "{error}");
+    assert_eq!(output.status.code(), Some(1));
+
+    // The original itself can get another address.
+    let host = &nodes[1].namespace;
+    host.run("ip address flush dev eth0 scope global");
+    host.run("ip address add 192.0.2.9/24 dev eth0");
+    owner.start();
+    wait_for("routes to the new address", || {
+        let routes = observer.routes().routes;
+        assert!(routes.iter().all(|it| it.vtep != "192.0.2.3"));
+        routes.iter().any(|it| it.vtep == "192.0.2.9")
+    });
 }
 
 #[test]

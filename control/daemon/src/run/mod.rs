@@ -41,6 +41,7 @@ use crate::datapath::shared_router::SharedRouter;
 use crate::domains::DomainPolicies;
 use crate::encryption::EncryptionManager;
 use crate::features::{self, Features};
+use crate::gossip::machine::claim_state;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd;
@@ -191,7 +192,9 @@ async fn serve(
     let cluster_state = cluster.as_ref().map(|it| it.states.borrow().clone());
     let mut options = agent_options(config);
     let desired = recover(config, &kernel, cluster_state.as_ref()).await?;
-    let mut inputs = Inputs::new(desired, preview(&kernel, &options).await?.addresses);
+    let host = preview(&kernel, &options).await?;
+    claim_state(config, cluster_state.as_ref().map(|it| &*it.cluster), &host)?;
+    let mut inputs = Inputs::new(desired, host.addresses);
     inputs.set_cluster(cluster_state);
     record_pin_ownership(config);
     let encryption = EncryptionManager::new(config)?;
