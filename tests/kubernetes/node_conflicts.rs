@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::common::{
-    AgentSetup, Container, ObjectSource, Runtime, TestAgent, Testbed, local_api_config,
-    pod_prefixes, vtep_mac, wait_for,
+    AgentSetup, CLUSTER, Container, Node, ObjectSource, Runtime, TestAgent, Testbed,
+    local_api_config, pod_prefixes, vtep_mac, wait_for,
 };
 
 /// Returns Node N, created in `year`, with the address and the VTEP MAC of the given nodes.
@@ -112,4 +112,63 @@ fn an_older_node_takes_no_pod_cidr_that_it_gets_later() {
         let has_route = |n| routes.contains(&format!("\"192.0.2.{n}\""));
         assert_eq!([2, 3].map(has_route), [false, true], "{routes}");
     }
+}
+
+/// Returns Node N without a creation time, with the podCIDRs and the VTEP MAC of the given nodes.
+fn undated(bed: &Testbed, n: u8, prefixes: u8, mac: u8) -> String {
+    let mut node = object(bed, n, 2001, n, mac);
+    node["metadata"]["creationTimestamp"].take();
+    node["spec"]["podCIDRs"] = json!(pod_prefixes(prefixes));
+    node.to_string()
+}
+
+/// Starts an agent with the manifests and the tables in `more`.
+fn start_with_manifests(bed: &Testbed, node: &Node, more: &str) -> TestAgent {
+    let manifests = bed.manifests();
+    let setup = AgentSetup {
+        more: &format!(
+            "{more}[kubernetes]\nmanifests = '{}'\n",
+            manifests.display()
+        ),
+        ..AgentSetup::default()
+    };
+    bed.agent_with(node, &[], &[], &setup)
+}
+
+/// The new node's name sorts first, and it has no record of who came first.
+#[test]
+fn a_new_node_whose_manifest_copies_another_is_not_ready() {
+    for (prefixes, mac, problem) in [(1, 2, "claimed 10.244.1.0/24"), (2, 1, "had the VTEP MAC")] {
+        let mut bed = Testbed::new();
+        let node = bed.node(1, 1);
+        bed.manifest("holder.json", &undated(&bed, 2, prefixes, mac));
+        bed.manifest("new.json", &undated(&bed, 1, 1, 1));
+        let agent = start_with_manifests(&bed, &node, "");
+        await_state(&agent, problem, false);
+    }
+}
+
+#[test]
+fn gossip_shows_a_new_node_who_holds_a_manifests_pod_cidr() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    for n in 1..=3 {
+        bed.manifest(&format!("{n}.json"), &undated(&bed, n, n, n));
+    }
+    let gossip = bed.gossip(1, CLUSTER);
+    let [mut copier, _holder] = [0, 1].map(|it| start_with_manifests(&bed, &nodes[it], &gossip));
+    copier.await_routes(&[2, 3]);
+    // The age of a claim counts whole seconds.
+    sleep(Duration::from_millis(1100));
+    copier.stop();
+    bed.manifest("1.json", &undated(&bed, 1, 2, 1));
+    copier.edit_config("10.244.1.0/24", "10.244.2.0/24");
+    copier.edit_config("244:1::/64", "244:2::/64");
+    copier.start();
+    await_state(&copier, "claimed 10.244.2.0/24 first", false);
+    let new = start_with_manifests(&bed, &nodes[2], &gossip);
+    wait_for("routes to the holder", || {
+        let routes = new.routes().routes;
+        routes.len() == 2 && routes.iter().all(|it| it.vtep == "192.0.2.2")
+    });
 }

@@ -322,6 +322,7 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
     ClusterNode {
         name: name.to_owned(),
         since: node.created.saturating_add(delay),
+        is_dated: node.created != 0,
         ready: node.ready,
         has_copied_mac: node.has_copied_mac,
         prefixes: node.prefixes.clone(),

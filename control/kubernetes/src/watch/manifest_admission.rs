@@ -1,33 +1,38 @@
 //! Applies the size limits to manifests. Their cache has the objects as written, so the refused
 //! ones, and the holders of VTEP MACs and podCIDRs, are listed in `NODE.refused-objects`.
 
-use std::path::PathBuf;
+use std::mem;
 
 use viaduct_model::{Admission, Cluster};
 
+use crate::manifests::ManifestDirectory;
 use crate::refusals::RefusalFile;
 
 /// An [`Admission`] whose decisions outlive a reboot.
 pub(super) struct ManifestAdmission {
-    /// `None` until the first objects are read.
-    admission: Option<Admission>,
+    admission: Admission,
+    /// Whether the first objects have been read.
+    has_started: bool,
     refused: RefusalFile,
 }
 
 impl ManifestAdmission {
-    pub(super) fn new(file: Option<PathBuf>) -> Self {
+    /// Call this before the manifests are cached.
+    pub(super) fn new(node: String, directory: &ManifestDirectory) -> Self {
+        let has_run = directory.cache.as_ref().is_some_and(|it| it.exists());
+        let file = directory.refusals.clone();
         Self {
-            admission: None,
+            admission: Admission::with_new_node((!has_run).then_some(node)),
+            has_started: false,
             refused: file.map(RefusalFile::open).unwrap_or_default(),
         }
     }
 
     pub(super) fn apply(&mut self, cluster: &mut Cluster) {
-        let admission = self.admission.get_or_insert_with(|| {
-            let mut admission = Admission::default();
+        let admission = &mut self.admission;
+        if !mem::replace(&mut self.has_started, true) {
             admission.follow(cluster, self.refused.claims());
-            admission
-        });
+        }
         admission.apply(cluster);
         let decisions = cluster.refused_objects().chain(admission.held_by_nodes());
         self.refused.replace(decisions.collect());

@@ -106,13 +106,13 @@ pub fn watch(
     };
     let started = match options.source {
         ObjectSource::Manifests(directory) => {
+            let mut admission = ManifestAdmission::new(node.clone(), &directory);
             let purpose = ManifestConsumer {
                 node,
                 services: options.services,
                 policies: options.policies,
                 apis,
             };
-            let mut admission = ManifestAdmission::new(directory.refusals.clone());
             let mut manifests = Manifests::open(directory, purpose);
             sender.send_replace(manifest_state(&mut manifests, &mut admission, &scope));
             thread.spawn(move || poll_manifests(manifests, admission, &scope, &sender))

@@ -229,6 +229,14 @@ impl Admission {
         this
     }
 
+    /// Creates an admission in which the Node `new` loses a tie for a VTEP MAC or podCIDR, because it
+    /// cannot have used them yet. Manifests often lack the creation times that would decide.
+    pub fn with_new_node(new: Option<String>) -> Self {
+        let mut this = Self::default();
+        this.nodes.new_node = new;
+        this
+    }
+
     /// Returns the holder of each VTEP MAC and podCIDR, as entries for [`Self::follow`].
     pub fn held_by_nodes(&self) -> impl Iterator<Item = String> {
         self.nodes.held.iter().cloned()

@@ -28,6 +28,8 @@ pub(super) struct NodeClaims {
     prefix_copiers: BTreeSet<String>,
     /// `MAC VNI FAMILY ADDRESS NODE` and `CIDR PREFIX NODE` for each claim and its holder.
     pub(super) held: BTreeSet<String>,
+    /// The Node that loses a tie between two claims that are not held.
+    pub(super) new_node: Option<String>,
 }
 
 impl NodeClaims {
@@ -65,6 +67,10 @@ impl NodeClaims {
         node
     }
 
+    fn age(&self, name: &str, node: &Node) -> (u64, bool) {
+        (node.created, self.new_node.as_deref() == Some(name))
+    }
+
     /// Records the holder of each MAC, given those that were `held`. Returns the other claimants.
     fn decide_macs(&mut self, held: &BTreeSet<String>) -> BTreeSet<String> {
         let mut claims = Vec::new();
@@ -74,7 +80,8 @@ impl NodeClaims {
                 let mac = format!("MAC {} {family} {}", vtep.vni, format_mac(mac));
                 let is_new = !held.contains(&format!("{mac} {name}"));
                 // A Node from the cache has the previous agent's decision.
-                claims.push((mac, (is_new, node.has_copied_mac, node.created), name));
+                let rank = (is_new, node.has_copied_mac, self.age(name, node));
+                claims.push((mac, rank, name));
             }
         }
         claims.sort_unstable();
@@ -93,7 +100,8 @@ impl NodeClaims {
         for (name, node) in &self.input {
             for prefix in &node.prefixes {
                 let entry = format!("CIDR {prefix} {name}");
-                let rank = (!held.contains(&entry), node.has_copied_prefix, node.created);
+                let is_new = !held.contains(&entry);
+                let rank = (is_new, node.has_copied_prefix, self.age(name, node));
                 claims.push((rank, name, prefix, entry));
             }
         }
