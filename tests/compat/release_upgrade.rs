@@ -4,14 +4,16 @@ use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
+use std::thread::sleep;
 use std::time::Duration;
 
 use viaduct_api::interfaces::InterfaceState;
+use viaduct_gossip::STALE_AFTER;
 
 use super::config::convert;
 use crate::common::{
-    AgentSetup, Node, NodePair, Pod, SERVICE, SystemdMachine, Testbed, VtepAnnotation, run_ok,
-    vtep_mac, wait_for,
+    AgentSetup, CLUSTER, Node, NodePair, Pod, SERVICE, SystemdMachine, TestAgent, Testbed,
+    VtepAnnotation, pod_prefixes, run_ok, vtep_mac, wait_for,
 };
 use crate::pods::bandwidth_limits::assert_capped;
 use crate::tooling::package::build_package;
@@ -241,4 +243,58 @@ fn dpkg_upgrades_the_release_under_traffic() {
     assert!(machine.run("viaduct status").starts_with("ready\n"));
     check();
     assert_eq!(streams[2].lost(), 0);
+}
+
+/// The release gives a prefix of a stale node to a live one that claims it.
+#[test]
+#[ignore = "needs the binary of release 301a4f9d: ./dev test mixed"]
+fn a_dead_node_keeps_only_the_prefixes_that_it_had_at_the_upgrade() {
+    let released = std::env::var("VIADUCT_RELEASED").expect("the released binary");
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3, 4].map(|n| bed.node(n, 1));
+    let setup = AgentSetup {
+        more: &bed.gossip(1, CLUSTER),
+        program: Some(&released),
+        ..AgentSetup::default()
+    };
+    let [mut observer, mut dead, mut successor] =
+        [0, 1, 2].map(|n| bed.agent_with(&nodes[n], &[], &[], &setup));
+    let [taken, kept] = pod_prefixes(2);
+    let claim = |agent: &mut TestAgent, prefix: &str| {
+        agent.stop();
+        agent.edit_config("pod_prefixes = [", &format!("pod_prefixes = ['{prefix}', "));
+        agent.start();
+    };
+    let routes_via = |agent: &TestAgent, prefix: &str, n: u8| {
+        let mut routes = agent.routes().routes.into_iter();
+        routes.any(|it| it.prefix == prefix && it.vtep == format!("192.0.2.{n}"))
+    };
+    observer.await_routes(&[2, 3]);
+    dead.kill();
+    sleep(STALE_AFTER);
+    claim(&mut successor, &taken);
+    wait_for("the takeover", || routes_via(&observer, &taken, 3));
+    // The release writes its cache 2 seconds after a change.
+    sleep(Duration::from_secs(5));
+    for agent in [&mut observer, &mut successor] {
+        agent.stop();
+        agent.program = None;
+        agent.start();
+    }
+    assert!(routes_via(&observer, &taken, 3));
+    wait_for("the successor to be ready", || successor.status().ready);
+
+    let mut newcomer = bed.gossiping_agent(&nodes[3], &[], 1);
+    wait_for("the new node's route", || routes_via(&newcomer, &taken, 3));
+    claim(&mut newcomer, &kept);
+    let fix = format!("viaduct forget {}", dead.name);
+    wait_for("the new node to lose", || {
+        let (is_ready, text) = newcomer.command("status");
+        !is_ready && text.contains(&fix)
+    });
+    assert!(routes_via(&observer, &kept, 2) && routes_via(&observer, &taken, 3));
+    observer.assert_command(&format!("forget {}", dead.name));
+    wait_for("the new node to get the prefix", || {
+        newcomer.status().ready && routes_via(&observer, &kept, 4)
+    });
 }

@@ -96,8 +96,6 @@ struct SeenNode {
     /// less memory than a `BTreeMap`, because most nodes have two claims and a `BTreeMap` allocates
     /// room for eleven.
     claims: Box<[(ClaimKey, SeenClaim)]>,
-    /// The end of the probation that began when the node returned after being forgotten.
-    returning_until: Option<Duration>,
     awareness: Awareness,
 }
 
@@ -133,7 +131,6 @@ impl ClaimHistory {
         record: &NodeRecord,
         mut at: ObservationTime,
     ) -> Option<Duration> {
-        let was_forgotten = self.forgotten.contains(&record.name);
         if record.content == RecordContent::Forgotten {
             self.forgotten.insert(record.name.clone());
         } else if !at.bootstrapping {
@@ -173,16 +170,7 @@ impl ClaimHistory {
             claims.insert(key, seen);
         }
         node.claims = claims.into_iter().collect();
-        if was_forgotten {
-            node.returning_until = node.returning_until.or(probation_end);
-        }
         probation_end
-    }
-
-    /// Returns whether node `name` was forgotten, and has returned less than [`PROBATION`] ago.
-    pub(super) fn is_returning(&self, name: &str, now: Duration) -> bool {
-        let until = self.nodes.get(name).and_then(|it| it.returning_until);
-        until.is_some_and(|until| now < until)
     }
 
     /// Records `since` as the timestamp of the claim `key` of node `name`, and returns the previous
@@ -218,6 +206,12 @@ impl ClaimHistory {
         (self.nodes.get(name)).is_some_and(|it| it.awareness == Awareness::Aware)
     }
 
+    /// Returns whether release 0.3.0 wrote the history of node `name`, which then lacks its MACs.
+    pub(super) fn lacks_identifiers(&self, name: &str) -> bool {
+        let mut claims = self.nodes.get(name).into_iter().flat_map(|it| &it.claims);
+        !claims.any(|(key, _)| is_identifier(*key))
+    }
+
     pub(super) fn end_probation(&mut self, name: &str, key: ClaimKey) {
         if let Some(seen) = self.get_mut(name, key) {
             seen.probation = None;
@@ -247,23 +241,6 @@ impl ClaimHistory {
     /// Drops the last trace of node `name`, whose tombstone has expired.
     pub(super) fn expire(&mut self, name: &str) {
         self.forgotten.remove(name);
-    }
-
-    /// Starts a new probation period for the prefix claims of node `name`, during which they lose
-    /// conflicts with other known claims. This is used when a node returns after being unreachable
-    /// for a long time, because other nodes might have taken over its prefixes. Returns the end of
-    /// the period, or `None` if no probation period starts.
-    pub(super) fn restart_probation(
-        &mut self,
-        name: &str,
-        at: ObservationTime,
-    ) -> Option<Duration> {
-        let node = self.nodes.get_mut(name).filter(|_| !at.bootstrapping)?;
-        let until = at.now.saturating_add(PROBATION);
-        for (_, claim) in &mut node.claims {
-            claim.probation = Some((at.clock, until));
-        }
-        Some(until)
     }
 
     /// Returns the effective timestamp of each prefix claim in `record`. This is the timestamp that
@@ -340,7 +317,6 @@ impl ClaimHistory {
                 SeenNode {
                     first_seen: first,
                     claims,
-                    returning_until: None,
                     awareness,
                 },
             );
@@ -440,18 +416,12 @@ mod tests {
     }
 
     #[test]
-    fn claims_of_forgotten_or_stale_nodes_count_as_new() {
+    fn claims_of_a_forgotten_node_count_as_new() {
         let prefix = "10.244.1.0/24";
         let claimant = record_with_claims(&[(prefix, NOW - 9)]);
         let mut seen = ClaimHistory::default();
         seen.observe(&claimant, at(0, true));
         assert_eq!(age(&seen, &claimant, prefix, 1), NOW - 9);
-        assert_eq!(
-            seen.restart_probation("a", at(100, false)),
-            Some(Duration::from_secs(130))
-        );
-        assert_eq!(age(&seen, &claimant, prefix, 101), NOW + 100);
-        assert_eq!(age(&seen, &claimant, prefix, 131), NOW - 9);
         let mut gone = claimant.clone();
         gone.content = RecordContent::Forgotten;
         seen.observe(&gone, at(200, false));

@@ -53,7 +53,7 @@ pub use keys::{
     ClusterKeyStatus, KeyChange, KeyError, KeyFile, MAX_KEYS, encode_hex, format_key_id,
     parse_hex_key, parse_key_id,
 };
-pub use node::{ClaimAges, Exclusion, GossipNodeState, GossipNodes, TAKE_OVER};
+pub use node::{ClaimAges, Exclusion, GossipNodeState, GossipNodes, STALE_AFTER};
 pub use pods::{NodePods, PodGroup, PodIdentity, PodPort, PodsByNode};
 pub use record::{
     Delegation, MAX_JUMP, MAX_PARTS, MAX_RECORD, MAX_SECONDS, NameHash, NetworkPart, NodeRecord,

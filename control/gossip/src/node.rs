@@ -9,9 +9,9 @@ use ipnet::IpNet;
 
 use crate::record::NodeRecord;
 
-/// How long a node must be unreachable before it is declared stale. A stale node's prefix claims
-/// lose to conflicting claims of live nodes.
-pub const TAKE_OVER: Duration = Duration::from_secs(60);
+/// How long a node must be unreachable before it is declared stale. A stale node keeps its name and
+/// prefixes, but is neither probed often nor asked for ballots.
+pub const STALE_AFTER: Duration = Duration::from_secs(60);
 
 /// The Unix timestamps of a node's prefix claims (prefixes advertised as a node's own), by VNI and
 /// prefix. These timestamps decide which claim wins a conflict.
@@ -51,8 +51,7 @@ pub struct GossipNodeState {
     /// The time at which the node became unreachable. `None` while it is reachable.
     pub silent_since: Option<Instant>,
     /// Whether the node is stale, which means that it has been unreachable for at least
-    /// [`TAKE_OVER`], or has just returned after being forgotten. Watchers are notified when this
-    /// flag changes.
+    /// [`STALE_AFTER`]. Watchers are notified when this flag changes.
     pub overdue: bool,
     /// Whether this is the local node, and it is still waiting for its peers' records.
     pub is_joining: bool,

@@ -52,7 +52,7 @@ pub struct RecordCache {
     /// The times at which this node first saw each other node and each of that node's prefix claims
     /// (prefixes advertised as a node's own).
     pub(super) nodes: Vec<PersistedNode>,
-    /// The names of the stale nodes, whose prefixes other nodes may have taken over.
+    /// The names of the stale nodes.
     pub(super) stale: Vec<String>,
 }
 

@@ -55,15 +55,12 @@ impl foca::Identity for Member {
     }
 }
 
-/// A peer's reply to a node that asks whether it has been absent from the cluster. The reply states
-/// whether the asking node recently failed to respond to the peer's probes.
+/// A peer's reply to a node that asks whether it has been removed from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AbsenceVote {
-    /// The replying peer has not considered the querying node stale (unreachable for too long) or
-    /// removed from the cluster in the last 60 seconds.
+    /// The replying peer has not considered the node removed in the last 60 seconds.
     No,
-    /// The node was unreachable for long enough to be declared stale, so other nodes may have taken
-    /// over its prefixes.
+    /// The node was stale. Only release 0.3.0 sends this, and then reassigns the node's prefixes.
     Silent,
     /// The node was removed from the cluster by the `forget` command.
     Forgotten,

@@ -1,5 +1,5 @@
-//! Detects whether this node was absent, that is, unreachable for its peers for a long time or
-//! removed by `forget`. In that case its prefixes may have been reassigned.
+//! Detects whether this node was absent, that is, removed from the cluster by `forget`. In that case
+//! its prefixes may have been reassigned.
 //!
 //! A node cannot detect this alone. If it was partitioned together with others, it had peers all
 //! along. If it was paused, it saw no failures. It therefore polls the peers that it knew before,
@@ -17,38 +17,30 @@ use crate::record::{NameHash, NodeRecord, RecordContent};
 use crate::store::{RecordStore, StoredRecord};
 use crate::wire::{AbsenceVote, GossipMessage, Member};
 
-/// The maximum number of peers that this node asks when it wants to know whether it was recently
-/// unreachable. The peers are chosen at random.
+/// The maximum number of peers in a poll. They are chosen at random.
 const MAX_VOTERS: usize = 32;
-/// The interval at which this node repeats the query that asks its peers whether it was
-/// unreachable. The query is repeated in case a query or reply is lost.
+/// The interval at which an unanswered query is repeated.
 const POLL_RETRY: Duration = Duration::from_secs(1);
-/// The duration of an absence poll, in which this node asks its peers whether it was unreachable.
-/// This is also the minimum time between the starts of two polls.
+/// The duration of a poll, and the minimum time between the starts of two.
 const POLL_DURATION: Duration = Duration::from_secs(3);
-/// How long the peers' replies about whether this node was unreachable stay valid. The time is
-/// counted from the start of the poll that requested the replies.
+/// How long the votes stay valid, from the start of their poll.
 const VOTE_TTL: Duration = Duration::from_secs(10);
 /// The minimum gap between two timer runs, in seconds, that makes this node conclude that its
 /// machine was paused. Timers normally run every second.
 const PAUSE_THRESHOLD_SECS: u64 = 30;
 
-/// A peer that was asked whether this node was absent (unreachable for a long time, or removed from
-/// the cluster), and the peer's vote once it has replied.
+/// A polled peer, and its vote once it has replied.
 #[derive(Clone, Debug)]
 struct Voter {
     name: String,
     vote: Option<AbsenceVote>,
 }
 
-/// Tracks which peers were recently absent (unreachable for a long time, or removed from the
-/// cluster). Also holds the state of the poll in which this node asks its peers whether this node
-/// was absent.
+/// The peers' recent absences, and the poll on this node's own.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AbsenceTracker {
-    /// The kind and end time of each peer's latest absence, by node name. An absence is a long
-    /// period of being unreachable, or a removal from the cluster.
-    absences: HashMap<String, (AbsenceVote, Duration)>,
+    /// The end of each peer's latest absence, by node name.
+    absences: HashMap<String, Duration>,
     /// The Unix time at which the timers last ran. The wall clock is used because the monotonic
     /// clock might stop while the machine is paused.
     last_wakeup: Option<u64>,
@@ -58,18 +50,14 @@ pub(super) struct AbsenceTracker {
 }
 
 impl AbsenceTracker {
-    /// Records that peer `name` was absent (unreachable for a long time, or removed from the
-    /// cluster) until `now`. `kind` is the severity of the absence. If a recent absence is already
-    /// recorded for the peer, the higher severity is kept.
-    pub(super) fn record_absence(&mut self, name: &str, kind: AbsenceVote, now: Duration) {
-        let kind = kind.max(self.recent_absence(name, now));
-        self.absences.insert(name.to_owned(), (kind, now));
+    /// Records that peer `name` was absent until `now`.
+    pub(super) fn record_absence(&mut self, name: &str, now: Duration) {
+        self.absences.insert(name.to_owned(), now);
     }
 
-    /// If an absence from the cluster is recorded for peer `name`, moves the end of that absence to
-    /// `now`. An absence is a long period of being unreachable, or a removal from the cluster.
-    pub(super) fn extend(&mut self, name: &str, now: Duration) {
-        if let Some((_, until)) = self.absences.get_mut(name) {
+    /// Moves the end of a recorded absence of peer `name` to `now`.
+    fn extend(&mut self, name: &str, now: Duration) {
+        if let Some(until) = self.absences.get_mut(name) {
             *until = now;
         }
     }
@@ -81,29 +69,28 @@ impl AbsenceTracker {
     }
 
     fn recent_absence(&self, name: &str, now: Duration) -> AbsenceVote {
-        let missed = self.absences.get(name);
-        let lately = missed.filter(|(_, until)| now.saturating_sub(*until) < ABSENCE_WINDOW);
-        lately.map_or(AbsenceVote::No, |(how, _)| *how)
+        match self.absences.get(name) {
+            Some(until) if now.saturating_sub(*until) < ABSENCE_WINDOW => AbsenceVote::Forgotten,
+            _ => AbsenceVote::No,
+        }
     }
 
-    /// Records a peer's vote on whether this node was absent (unreachable for a long time, or
-    /// removed from the cluster). If several replies arrive from one peer, the least severe vote
-    /// counts, so that a spoofed reply cannot override an honest one.
+    /// Records a peer's vote. Of several replies from one peer, the least severe counts, so that a
+    /// spoofed reply cannot override an honest one.
     pub(super) fn record_vote(&mut self, from: SocketAddr, missed: AbsenceVote) {
         if let Some(voice) = self.voters.get_mut(&from) {
             voice.vote = Some(voice.vote.map_or(missed, |said| said.min(missed)));
         }
     }
 
-    /// Returns whether more than half of the polled peers reported that this node was absent
-    /// (unreachable for a long time, or removed from the cluster), with a severity of at least
-    /// `kind`. A peer is left out of the total if it has not replied and `is_live` returns `false`
-    /// for it.
-    fn has_majority(&self, kind: AbsenceVote, is_live: impl Fn(&str) -> bool) -> bool {
+    /// Returns whether more than half of the voters of a recent poll report that this node was
+    /// absent. A peer is left out of the total if it has not replied and is not live.
+    pub(super) fn was_forgotten(&self, is_live: impl Fn(&str) -> bool, now: Duration) -> bool {
+        let is_recent = (self.poll_started).is_some_and(|at| now.saturating_sub(at) < VOTE_TTL);
         let voices = || self.voters.values();
         let all = voices().filter(|voice| voice.vote.is_some() || is_live(&voice.name));
-        let missed = voices().filter(|voice| voice.vote >= Some(kind));
-        2 * missed.count() > all.count()
+        let missed = voices().filter(|voice| voice.vote > Some(AbsenceVote::No));
+        is_recent && 2 * missed.count() > all.count()
     }
 
     /// Records a timer run at Unix time `clock`. Returns whether the clock has jumped ahead,
@@ -113,9 +100,7 @@ impl AbsenceTracker {
         before.is_some_and(|before| clock.saturating_sub(before) >= PAUSE_THRESHOLD_SECS)
     }
 
-    /// Sends the query that asks whether this node was absent (unreachable for a long time, or
-    /// removed from the cluster) to each polled peer that has not replied yet. Also schedules a
-    /// retry.
+    /// Queries each voter that has not replied yet, and schedules a retry.
     pub(super) fn send_queries(
         &self,
         me: &Member,
@@ -144,29 +129,8 @@ impl AbsenceTracker {
         if let Some(held) = store.get(name)
             && held.record.content == RecordContent::Forgotten
         {
-            self.record_absence(&held.record.name, AbsenceVote::Forgotten, now);
+            self.record_absence(&held.record.name, now);
         }
-    }
-
-    /// Returns the majority vote of the peers on whether this node was absent (unreachable for a
-    /// long time, or removed from the cluster), or `No` if there is no recent poll.
-    pub(super) fn poll_result(&self, is_live: impl Fn(&str) -> bool, now: Duration) -> AbsenceVote {
-        if !self.is_poll_recent(now) {
-            return AbsenceVote::No;
-        }
-        let most = |how: &AbsenceVote| self.has_majority(*how, &is_live);
-        let kinds = [AbsenceVote::Forgotten, AbsenceVote::Silent];
-        kinds.into_iter().find(most).unwrap_or(AbsenceVote::No)
-    }
-
-    /// Returns whether most voters of a recent poll have replied that this node was not absent.
-    pub(super) fn was_present(&self, now: Duration) -> bool {
-        let present = (self.voters.values()).filter(|it| it.vote == Some(AbsenceVote::No));
-        self.is_poll_recent(now) && 2 * present.count() > self.voters.len()
-    }
-
-    fn is_poll_recent(&self, now: Duration) -> bool {
-        (self.poll_started).is_some_and(|at| now.saturating_sub(at) < VOTE_TTL)
     }
 
     /// Updates the history of a node's absence from the cluster. An absence starts if `new` is a
@@ -176,7 +140,7 @@ impl AbsenceTracker {
         let stored = store.head(&new.name).map(|held| &held.record.content);
         match (stored, &new.content) {
             (Some(RecordContent::Here { .. }), RecordContent::Forgotten) => {
-                self.record_absence(&new.name, AbsenceVote::Forgotten, now);
+                self.record_absence(&new.name, now);
             }
             (Some(RecordContent::Forgotten), RecordContent::Here { .. }) => {
                 self.extend(&new.name, now);
@@ -187,9 +151,8 @@ impl AbsenceTracker {
 }
 
 impl Engine {
-    /// Starts a poll that asks peers whether this node was absent (unreachable for a long time, or
-    /// removed from the cluster). This node asks for confirmation because the message that
-    /// suggested an absence might have been spoofed. Does nothing if a poll is already running.
+    /// Asks peers whether this node was absent, because the message that suggested it may be
+    /// spoofed. Does nothing if a poll is running.
     pub(super) fn start_absence_poll(&mut self, now: Duration) {
         let asked = self.absence.poll_started;
         if asked.is_some_and(|at| now.saturating_sub(at) < POLL_DURATION) {
@@ -217,15 +180,11 @@ impl Engine {
         schedule_claim_checks(&mut self.timers, now);
     }
 
-    /// Replies to a query in which node `name` asks whether it was recently absent from the
-    /// cluster. The reply depends only on whether that node failed to answer the local node's
-    /// probes. Reports from other members are not used.
+    /// Replies to a query in which node `name` asks whether it was recently absent.
     pub(super) fn handle_absence_query(&mut self, from: SocketAddr, name: &str, now: Duration) {
         let forgotten = |held: &StoredRecord| held.record.content == RecordContent::Forgotten;
         if self.store.head(name).is_some_and(forgotten) {
             self.absence.extend(name, now);
-        } else if self.liveness.is_stale(name) {
-            self.absence.record_absence(name, AbsenceVote::Silent, now);
         }
         self.channel.send(
             from,
@@ -249,15 +208,12 @@ mod tests {
     #[test]
     fn absence_is_remembered_for_a_limited_time() {
         let mut all = AbsenceTracker::default();
-        all.record_absence("a", AbsenceVote::Forgotten, second(1));
+        all.record_absence("a", second(1));
         all.extend("a", second(500));
         all.extend("b", second(500));
-        all.record_absence("a", AbsenceVote::Silent, second(501));
-        assert_eq!(all.recent_absence("a", second(560)), AbsenceVote::Forgotten);
+        assert_eq!(all.recent_absence("a", second(559)), AbsenceVote::Forgotten);
         assert_eq!(all.recent_absence("b", second(500)), AbsenceVote::No);
-        assert_eq!(all.recent_absence("a", second(561)), AbsenceVote::No);
-        all.record_absence("a", AbsenceVote::Silent, second(900));
-        assert_eq!(all.recent_absence("a", second(900)), AbsenceVote::Silent);
+        assert_eq!(all.recent_absence("a", second(560)), AbsenceVote::No);
     }
 
     #[test]
@@ -267,15 +223,16 @@ mod tests {
             let name = n.to_string();
             all.voters.insert(at(n), Voter { name, vote: None });
         }
-        let most = |all: &AbsenceTracker, how| all.has_majority(how, |name| name != "4");
-        assert!(!most(&all, AbsenceVote::Silent));
+        all.poll_started = Some(second(0));
+        let most = |all: &AbsenceTracker| all.was_forgotten(|name| name != "4", second(1));
+        assert!(!most(&all));
         all.record_vote(at(1), AbsenceVote::Forgotten);
         all.record_vote(at(9), AbsenceVote::Forgotten);
-        assert!(!most(&all, AbsenceVote::Silent), "one of three that live");
+        assert!(!most(&all), "one of three that live");
         all.record_vote(at(2), AbsenceVote::Silent);
-        assert!(most(&all, AbsenceVote::Silent) && !most(&all, AbsenceVote::Forgotten));
+        assert!(most(&all) && !all.was_forgotten(|name| name != "4", VOTE_TTL));
         all.record_vote(at(4), AbsenceVote::No);
-        assert!(!most(&all, AbsenceVote::Silent), "two of four");
+        assert!(!most(&all), "two of four");
         all.record_vote(at(2), AbsenceVote::No);
         all.record_vote(at(2), AbsenceVote::Forgotten);
         assert_eq!(all.voters[&at(2)].vote, Some(AbsenceVote::No), "the least");

@@ -103,8 +103,7 @@ pub struct NodeSnapshot {
     pub answers: bool,
     /// The time at which the node became unreachable. `None` while it is reachable.
     pub silent_since: Option<Duration>,
-    /// Whether the node is stale, that is, unreachable for [`TAKE_OVER`](crate::TAKE_OVER), or has
-    /// just returned after being forgotten.
+    /// Whether the node is stale, that is, unreachable for [`STALE_AFTER`](crate::STALE_AFTER).
     pub overdue: bool,
     /// The source address of the node's datagrams.
     pub heard_from: Option<SocketAddr>,

@@ -153,7 +153,10 @@ impl Engine {
         if claim.node == self.member().name {
             let arrival = |it: &Claim| first_seen(it).or_else(|| history.first_seen(&it.node));
             let known_by = Some(claim.since.saturating_add(HEAD_START_SECS));
-            return (rivals.iter().all(|it| arrival(it) > known_by)).then_some(0);
+            // Without a cache, this node cannot rule out that it was forgotten and replaced.
+            let is_witnessed = |it: &Claim| self.restored || it.since >= self.own_claims.started_at;
+            let is_later = |it: &Claim| arrival(it) > known_by && is_witnessed(it);
+            return rivals.iter().all(is_later).then_some(0);
         }
         let rank = (self.age_of(claim), &claim.node);
         let ahead = rivals

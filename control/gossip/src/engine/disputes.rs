@@ -64,13 +64,8 @@ impl Engine {
             }
             let mut earlier = Vec::new();
             for (holder, key) in self.claim_history.predecessors(claimant, claim.key()) {
-                if !self.liveness.is_stale(holder) {
-                    earlier.extend(
-                        self.claims_of(holder)
-                            .into_iter()
-                            .find(|it| it.key() == key),
-                    );
-                }
+                let mut held = self.claims_of(holder).into_iter();
+                earlier.extend(held.find(|it| it.key() == key));
             }
             let displaced = earlier.iter().filter(|it| claim.is_older(it));
             if let Some(latest) = displaced.map(|it| self.age_of(it)).max() {
@@ -80,6 +75,13 @@ impl Engine {
         }
         if has_changed {
             self.schedule_review(now);
+        }
+    }
+
+    /// Ranks the claims of node `name` behind all that have been made so far.
+    pub(super) fn demote_claims(&mut self, name: &str) {
+        for claim in self.claims_of(name) {
+            self.claim_history.count_from(&claim, self.clock);
         }
     }
 

@@ -45,10 +45,13 @@ impl Engine {
         let RecordCache {
             records,
             nodes,
-            stale: overdue,
+            stale,
         } = cache;
         self.claim_history.restore(nodes);
-        self.liveness.restore(overdue);
+        // In a cache of release 0.3.0, a stale node has lost its contested prefixes.
+        let mut replaced = stale.clone();
+        replaced.retain(|it| self.claim_history.lacks_identifiers(it));
+        self.liveness.restore(stale);
         let me = NameHash::of(&self.membership.me().name);
         let mut accepted = 0;
         for signed in &records {
@@ -67,6 +70,9 @@ impl Engine {
                 self.note_record_change(name, now);
                 accepted += 1;
             }
+        }
+        for name in &replaced {
+            self.demote_claims(name);
         }
         self.restored = accepted > 0;
         accepted

@@ -102,7 +102,7 @@ impl Engine {
         }
     }
 
-    /// Returns whether `record` uses a shared CA key to take the name of a node that may be alive.
+    /// Returns whether `record` uses a shared CA key to take the name of another node.
     fn takes_held_name(
         &self,
         from: SocketAddr,
@@ -126,7 +126,11 @@ impl Engine {
             RecordContent::Here { gossip, .. } if gossip == home => {
                 from != home && self.may_be_alive(&holder.record, now)
             }
-            _ => !self.liveness.is_stale(&record.name),
+            // This node may have missed the `forget`. A peer relays only a record that it has accepted.
+            RecordContent::Here { gossip, .. } => {
+                from == gossip || !self.liveness.is_stale(&record.name)
+            }
+            _ => true,
         }
     }
 

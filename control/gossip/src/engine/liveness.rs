@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::node::TAKE_OVER;
+use crate::node::STALE_AFTER;
 use crate::wire::Member;
 
 /// The maximum number of nodes whose source address is tracked.
@@ -36,7 +36,7 @@ pub(super) struct Liveness {
     /// The time at which each unreachable node became unreachable, by node name. Only nodes that
     /// have a gossip record are tracked.
     unreachable: HashMap<String, Duration>,
-    /// The nodes that have been unreachable for at least [`TAKE_OVER`]. This includes nodes that
+    /// The nodes that have been unreachable for at least [`STALE_AFTER`]. This includes nodes that
     /// reached that limit before the local process restarted.
     stale: HashSet<String>,
     sources: HashMap<String, (SocketAddr, Duration)>,
@@ -124,7 +124,7 @@ impl Liveness {
     /// Returns `None` if that outage has ended, or has lasted so long that the node is stale.
     ///
     /// SWIM messages are not signed, so a node becomes stale only after it has also left direct
-    /// probes unanswered for [`TAKE_OVER`].
+    /// probes unanswered for [`STALE_AFTER`].
     pub(super) fn check_unreachable(
         &mut self,
         name: &str,
@@ -137,7 +137,7 @@ impl Liveness {
         let answered = self.last_reply.get(name).copied();
         let stale_at = since
             .max(answered.unwrap_or_default())
-            .saturating_add(TAKE_OVER);
+            .saturating_add(STALE_AFTER);
         if now >= stale_at {
             self.stale.insert(name.to_owned());
             self.mark_changed(name);
@@ -176,16 +176,14 @@ impl Liveness {
         self.is_stale(name) || self.unreachable.get(name).is_some_and(long)
     }
 
-    /// Returns whether peer `name` has been unreachable for so long that the peer might have
-    /// declared the local node stale. The threshold is half of [`TAKE_OVER`], because the two nodes
-    /// detect an outage at different times.
+    /// Returns whether peer `name` has been unreachable for so long that the local node may have
+    /// been forgotten meanwhile.
     pub(super) fn is_long_unreachable(&self, name: &str, now: Duration) -> bool {
-        let long = |since: &Duration| now.saturating_sub(*since) >= TAKE_OVER / 2;
+        let long = |since: &Duration| now.saturating_sub(*since) >= STALE_AFTER / 2;
         self.is_stale(name) || self.unreachable.get(name).is_some_and(long)
     }
 
-    /// Returns whether node `name` has been unreachable for so long that other nodes are allowed to
-    /// take over its prefixes.
+    /// Returns whether node `name` has been unreachable for [`STALE_AFTER`].
     pub(super) fn is_stale(&self, name: &str) -> bool {
         self.stale.contains(name)
     }

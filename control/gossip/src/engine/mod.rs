@@ -75,9 +75,8 @@ use crate::store::{RecordStore, TableKind};
 use crate::trust::GossipAddresses;
 use crate::wire::{GossipMessage, Member};
 
-/// How long this node remembers that a peer was absent (unreachable for a long time, or removed
-/// from the cluster), after the peer returns. This node must also have known a peer for at least
-/// this long before asking that peer whether this node was itself absent.
+/// How long this node remembers a peer's removal from the cluster, after the peer returns. This node
+/// must also have known a peer for this long before asking it about its own removal.
 const ABSENCE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The average interval at which this node sends a digest of its records to a random member.

@@ -1,18 +1,16 @@
-//! Makes this node's prefix claims yield to overlapping claims of other nodes. This applies when
-//! this node's claims are new, or when this node was absent (unreachable for a long time, or
-//! removed from the cluster). See rules 5 to 7 of "Claim age" in docs/internals/gossip-protocol.md.
-//! A claim is a prefix that a node advertises as its own.
+//! Makes this node's prefix claims yield to overlapping claims of other nodes, if they are new or
+//! if this node was removed from the cluster. See rules 5 and 6 of "Claim age" in
+//! docs/internals/gossip-protocol.md. A claim is a prefix that a node advertises as its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Duration;
 
 use super::parts::Announcement;
-use super::{ABSENCE_WINDOW, Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
+use super::{Engine, EngineTimer, GossipEvent, OwnRecord, TimerQueue};
 use crate::claims::{ObservationTime, overlap};
 use crate::identifiers::ClaimKey;
-use crate::node::TAKE_OVER;
-use crate::wire::AbsenceVote;
+use crate::node::STALE_AFTER;
 
 /// The two delays, measured from joining the cluster, after which this node compares its prefix
 /// claims with those of its peers. The first delay gives the peers' records time to arrive. The
@@ -33,13 +31,11 @@ pub(super) struct OwnClaims {
     pending: BTreeMap<ClaimKey, bool>,
     /// All prefix claims that this node has made since it started.
     known: BTreeSet<ClaimKey>,
-    /// The Unix time at which this node's latest absence from the cluster is assumed to have begun.
-    /// Until an absence is detected, this is the time at which the node started. An absence is a
-    /// long period of being unreachable, or a removal from the cluster.
-    pub(super) absent_since: u64,
-    /// The kind of the absence after which the claims are being checked. A forgotten node also
-    /// yields to the claims that it knew before.
-    absence: Option<AbsenceVote>,
+    /// The Unix time at which this node started.
+    pub(super) started_at: u64,
+    /// Whether the claims are being checked after a removal from the cluster. They then also yield
+    /// to the claims that this node knew before.
+    is_forgotten: bool,
     compared: BTreeSet<(String, ClaimKey, ClaimKey)>,
     /// The minimum timestamp to advertise for each of this node's prefix claims that has yielded to
     /// another node's claim. The older claim wins a conflict, so a claim yields by taking a later
@@ -98,27 +94,18 @@ impl OwnClaims {
         self.compared.clear();
     }
 
-    /// Queues all of this node's prefix claims to be checked for conflicts, because other nodes
-    /// might have taken over the prefixes while this node was absent (unreachable for a long time,
-    /// or removed from the cluster). The absence is assumed to have begun [`ABSENCE_WINDOW`] ago,
-    /// so the check covers the peers' claims that were first seen after that time.
-    pub(super) fn mark_absent(&mut self, kind: AbsenceVote, clock: u64) {
-        for key in &self.known {
-            // Even a new claim yields after a removal.
-            *self.pending.entry(*key).or_insert(false) &= kind != AbsenceVote::Forgotten;
-        }
-        self.absent_since = clock.saturating_sub(ABSENCE_WINDOW.as_secs());
-        self.absence = Some(kind);
-    }
-
-    fn is_forgotten(&self) -> bool {
-        self.absence == Some(AbsenceVote::Forgotten)
+    /// Queues all of this node's prefix claims to be checked for conflicts, because other nodes may
+    /// have taken the prefixes after this node was removed from the cluster.
+    pub(super) fn mark_forgotten(&mut self) {
+        self.pending
+            .extend(self.known.iter().map(|it| (*it, false)));
+        self.is_forgotten = true;
     }
 }
 
 impl Engine {
     /// Handles the member list becoming empty or non-empty. If this node finds members again after
-    /// being alone for at least [`TAKE_OVER`], it counts as having newly joined the cluster.
+    /// being alone for at least [`STALE_AFTER`], it counts as having newly joined the cluster.
     pub(super) fn set_has_members(&mut self, has_members: bool, now: Duration) {
         let alone = self.own_claims.alone_since.take();
         if has_members && !mem::replace(&mut self.own_claims.has_joined, true) {
@@ -128,7 +115,7 @@ impl Engine {
             self.own_claims.alone_since = alone.or(Some(now));
             return;
         }
-        if alone.is_some_and(|since| now.saturating_sub(since) >= TAKE_OVER) {
+        if alone.is_some_and(|since| now.saturating_sub(since) >= STALE_AFTER) {
             self.joined_at = now;
         }
         self.schedule_pending_claim_checks(now);
@@ -154,9 +141,8 @@ impl Engine {
             let head = self.store.head(name);
             head.is_some_and(|held| self.is_reachable(&held.record))
         };
-        match self.absence.poll_result(is_live, now) {
-            AbsenceVote::No => {}
-            how => self.own_claims.mark_absent(how, self.clock),
+        if self.absence.was_forgotten(is_live, now) {
+            self.own_claims.mark_forgotten();
         }
         self.yield_pending_claims(now);
         if last && self.is_joining() {
@@ -165,7 +151,7 @@ impl Engine {
             self.timers.schedule(now + CHECK_DELAYS[0], timer);
         } else if last {
             self.own_claims.pending.clear();
-            self.own_claims.absence = None;
+            self.own_claims.is_forgotten = false;
             self.establish_claims(now);
         }
     }
@@ -197,21 +183,18 @@ impl Engine {
             return;
         };
         let me = self.membership.me().name.clone();
-        let was_present = self.absence.was_present(now);
         let mut younger = BTreeMap::new();
         for (own, mut since) in claim_timestamps(&announcement) {
             let Some(new) = self.own_claims.pending.get(&own).copied() else {
                 continue;
             };
             for (name, other, (first, theirs)) in self.overlapping_claims(own) {
-                let claims = &self.own_claims;
                 let keeps_age = if new {
                     // If the clocks are plausible, the timestamps alone decide.
                     theirs.max(first) <= self.clock.saturating_add(MAX_SKEW_SECS)
                         && !self.has_waited_for_peer()
                 } else {
-                    // A restart gives nothing away, unless the rival may be a replacement.
-                    claims.absence.is_none() && (was_present || first > claims.absent_since)
+                    !self.own_claims.is_forgotten
                 };
                 if keeps_age {
                     continue;
@@ -234,7 +217,7 @@ impl Engine {
     pub(super) fn end_rivals_probation(&mut self) {
         let claims = &self.own_claims;
         let unsettled = (claims.pending.iter()).filter(|(key, is_new)| {
-            **is_new || claims.is_forgotten() || claims.min_timestamps.contains_key(*key)
+            **is_new || claims.is_forgotten || claims.min_timestamps.contains_key(*key)
         });
         let rivals = unsettled.flat_map(|(key, _)| self.overlapping_claims(*key));
         for (name, key, _) in rivals.collect::<Vec<_>>() {
@@ -267,7 +250,7 @@ impl Engine {
             let record = self.store.merged_record(stored);
             // A node that returns has the records before SWIM tells it which nodes are up.
             let may_be_up = self.is_reachable(&record)
-                || (self.own_claims.is_forgotten() && !self.liveness.is_stale(&record.name));
+                || (self.own_claims.is_forgotten && !self.liveness.is_stale(&record.name));
             if record.name == self.membership.me().name || !may_be_up {
                 continue;
             }
@@ -284,8 +267,8 @@ impl Engine {
                     };
                     let old = seen
                         .first_seen
-                        .is_some_and(|first| first < self.own_claims.absent_since);
-                    if self.own_claims.is_forgotten() || !old {
+                        .is_some_and(|first| first < self.own_claims.started_at);
+                    if self.own_claims.is_forgotten || !old {
                         all.push((record.name.clone(), key, (seen.since, claim.since)));
                     }
                 }

@@ -14,7 +14,7 @@ use crate::record::{
 };
 use crate::store::{OfferOutcome, StoreError};
 use crate::trust::TrustError;
-use crate::wire::{AbsenceVote, Member};
+use crate::wire::Member;
 
 /// The delay before this node refutes a gossip record that another agent instance published under
 /// this node's name. The delay also limits the rate of refutations.
@@ -98,7 +98,7 @@ impl Engine {
         }
         let (mut content, start) = (content, self.own.is_none());
         if start {
-            self.own_claims.absent_since = self.clock;
+            self.own_claims.started_at = self.clock;
             self.start_tenure(content.gossip);
             self.start_joining(now);
         }
@@ -266,8 +266,7 @@ impl Engine {
         };
         let signed = SignedRecord::new(&record, &self.cluster, &self.key);
         let signed = signed.map_err(|_| ForgetError::Unknown)?;
-        self.absence
-            .record_absence(name, AbsenceVote::Forgotten, now);
+        self.absence.record_absence(name, now);
         if let OfferOutcome::Accepted { name, .. } =
             self.store.offer(&signed, |_| false, self.clock, now)
         {
@@ -296,7 +295,7 @@ impl Engine {
         if let Some(announcement) = withheld {
             self.announce(announcement, now)?;
         }
-        (self.own_claims).mark_absent(AbsenceVote::Forgotten, self.clock);
+        self.own_claims.mark_forgotten();
         self.own_claims.reset_comparisons();
         self.start_joining(now);
         self.schedule_pending_claim_checks(now);

@@ -6,9 +6,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{ABSENCE_WINDOW, Engine, EngineTimer, NodeSnapshot};
-use crate::claims::PROBATION;
 use crate::record::{NodeRecord, RecordContent};
-use crate::wire::{AbsenceVote, GossipMessage, Member};
+use crate::wire::{GossipMessage, Member};
 
 impl Engine {
     /// Returns the names of the nodes whose record or reachability changed since the last call. For
@@ -19,10 +18,6 @@ impl Engine {
         for name in &changed {
             let head = self.store.head(name);
             let unreachable = head.is_some_and(|held| !self.is_reachable(&held.record));
-            if !unreachable && self.liveness.is_stale(name) {
-                self.absence.record_absence(name, AbsenceVote::Silent, now);
-                self.handle_stale_return(name, now);
-            }
             if !unreachable && self.may_have_been_absent(name, now) {
                 self.start_absence_poll(now);
             }
@@ -48,21 +43,6 @@ impl Engine {
             || started && self.liveness.unreachable_since(name).is_some()
     }
 
-    /// Handles a node that is reachable again after it was declared stale. The node's prefix claims
-    /// enter a probation period, during which they lose to conflicting claims that are already
-    /// known. The reason is that other nodes might have taken over the prefixes during the outage.
-    pub(super) fn handle_stale_return(&mut self, name: &str, now: Duration) {
-        // A node that has just joined or rejoined cannot tell which others were absent.
-        if now.saturating_sub(self.joined_at) >= PROBATION
-            && let Some(at) = self
-                .claim_history
-                .restart_probation(name, self.observation_time(now))
-        {
-            self.timers
-                .schedule(at, EngineTimer::EndProbation(name.to_owned()));
-        }
-    }
-
     pub(super) fn is_reachable(&self, record: &NodeRecord) -> bool {
         let me = self.membership.me();
         record.name == me.name || self.liveness.is_up(&record.name, record.instance)
@@ -73,13 +53,11 @@ impl Engine {
         let stored = self.store.head(name)?;
         let record = self.store.merged_record(stored);
         let silent_since = self.liveness.unreachable_since(name);
-        // A forgotten node's replacement may look stale, if this node was cut off.
-        let overdue = self.liveness.is_stale(name) || self.claim_history.is_returning(name, now);
         Some(NodeSnapshot {
             since: stored.since,
             answers: self.is_reachable(&record),
             silent_since,
-            overdue,
+            overdue: self.liveness.is_stale(name),
             heard_from: self.liveness.source_address(name),
             is_pending: self.are_peers_pending() && name != self.member().name,
             ages: self.claim_history.ages(&record, now),

@@ -26,15 +26,13 @@ pub(super) enum EngineTimer {
     CompareClaims {
         last: bool,
     },
-    /// Asks the polled peers that have not voted yet whether this node was absent (unreachable for
-    /// a long time, or removed from the cluster).
+    /// Asks the polled peers that have not voted yet whether this node was forgotten.
     PollAbsence,
     /// Ends the probation period of the named node's prefix claims (prefixes advertised as a node's
     /// own). During that period, the claims lose conflicts with claims that were already known.
     EndProbation(String),
     /// Probes the named node, which has been unreachable since the given time. If the outage has
-    /// lasted long enough, marks the node as stale instead, so that other nodes can take over its
-    /// prefixes.
+    /// lasted long enough, marks the node as stale instead.
     ProbeUnreachable(String, Duration),
     /// Re-evaluates a deferred `forget` tombstone, which would remove the named node from the
     /// cluster. This timer fires once the direct probes of that node have had time to finish.

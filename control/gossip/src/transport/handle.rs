@@ -115,7 +115,7 @@ pub struct GossipHandle {
 impl GossipHandle {
     /// Returns a watch channel with the state of all nodes that have a gossip record. The channel
     /// is updated when a record changes, when a node's reachability changes, and when a node
-    /// becomes stale after [`TAKE_OVER`](crate::TAKE_OVER).
+    /// becomes stale after [`STALE_AFTER`](crate::STALE_AFTER).
     pub fn nodes(&self) -> watch::Receiver<GossipNodes> {
         self.nodes.clone()
     }

@@ -1,5 +1,5 @@
-//! Tests that a node that was cut off from the cluster does not take back a prefix that has been
-//! reassigned, and that a false report of such an outage does not make a node lose its prefix.
+//! Tests that a node that is cut off keeps its prefix unless it is forgotten, and that a false
+//! report of its removal does not make it lose the prefix.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ fn run_asserting_owner(
     }
 }
 
-/// A scenario that cuts some nodes off from the cluster. A new node then takes over the prefix of
-/// the first cut-off node.
+/// A scenario that cuts some nodes off from the cluster. A new node then claims the prefix of the
+/// first cut-off node.
 #[derive(Clone, Copy, Debug)]
 struct PartitionScenario<'a> {
     nodes: usize,
@@ -163,7 +163,6 @@ fn node_partitioned_with_others_does_not_reclaim_its_prefix() {
         for (seconds, forgotten, restarted) in [
             (40, true, &[][..]),
             (300, true, &[]),
-            (300, false, &[]),
             (60, true, &cut_off[..1]),
             (100, true, &[0, 1]),
         ] {
@@ -180,7 +179,30 @@ fn node_partitioned_with_others_does_not_reclaim_its_prefix() {
 }
 
 #[test]
-fn paused_node_does_not_reclaim_its_prefix() {
+fn a_node_that_is_cut_off_keeps_its_prefix() {
+    for (nodes, cut_off) in [(2, &[1][..]), (4, &[1]), (5, &[3, 4])] {
+        for restarted in [&[][..], &cut_off[..1], &[0]] {
+            let away = PartitionScenario {
+                nodes,
+                cut_off,
+                seconds: 300,
+                forgotten: false,
+                restarted,
+            };
+            for seed in 0..seeds(SEEDS) {
+                let (mut net, of) = away.run(seed);
+                let all: Vec<_> = (0..=nodes).collect();
+                run_asserting_owner(&mut net, 60, &all, &of, cut_off[0]);
+                net.start(nodes + 1, 0);
+                net.run(secs(30));
+                assert_owner(&net, &[nodes + 1], &of, cut_off[0], "a later node");
+            }
+        }
+    }
+}
+
+#[test]
+fn forgotten_paused_node_does_not_reclaim_its_prefix() {
     for seed in 0..seeds(SEEDS) {
         let mut net = SimNetwork::new(5, 700 + seed, Faults::default());
         net.claim_since(1, PREFIX, net.time_of_day() - MONTH);
@@ -190,6 +212,8 @@ fn paused_node_does_not_reclaim_its_prefix() {
         net.run(secs(100));
         let stopped = net.pause(1);
         net.run(secs(30));
+        let now = net.now;
+        net.engine(0).forget("node-1", now).expect("it is silent");
         net.claim(4, PREFIX);
         net.start(4, 0);
         net.run(secs(100));

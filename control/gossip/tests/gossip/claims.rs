@@ -98,31 +98,54 @@ fn node_with_a_fast_clock_keeps_its_earlier_claim() {
     assert_owner(&net, &[0, 1, 2, 3, 4, 5], &of, 1, "all");
 }
 
-#[test]
-fn replacement_takes_over_a_dead_nodes_prefix() {
-    let mut net = SimNetwork::new(6, 33, Faults::default());
-    net.claim(3, PREFIX);
-    for node in 0..4 {
+/// Returns a cluster of `count` nodes in which the holder of the prefix, node 1, has died. The next
+/// node has claimed the prefix 90 seconds ago.
+fn claim_dead_nodes_prefix(count: usize, seed: u64, is_forgotten: bool) -> SimNetwork {
+    let mut net = SimNetwork::new(count + 2, 33 + seed, Faults::default());
+    net.claim(1, PREFIX);
+    for node in 0..count {
         net.start(node, 0);
     }
     net.run(secs(30));
-    net.kill(3);
-    net.run(secs(20));
-    net.claim(4, PREFIX);
-    net.start(4, 0);
-    let of = [(3, PREFIX), (4, PREFIX)];
+    net.kill(1);
+    net.run(secs(70));
+    if is_forgotten {
+        let now = net.now;
+        net.engine(0).forget("node-1", now).expect("it is silent");
+    }
+    net.claim(count, PREFIX);
+    net.start(count, 0);
     net.run(secs(90));
-    assert_owner(&net, &[0, 1, 2, 4], &of, 4, "after the time to take over");
-    // A restarted node remembers which nodes are stale.
-    net.kill(0);
-    net.start(0, 1);
-    run_asserting_owner(&mut net, 90, &[0, 1, 2, 4], &of, 4);
-    // The dead node returns, and does not reclaim the prefix from its replacement.
-    net.start(3, 0);
-    run_asserting_owner(&mut net, 120, &[0, 1, 2, 4], &of, 4);
-    net.start(5, 0);
-    net.run(secs(60));
-    assert_owner(&net, &[0, 1, 2, 3, 4, 5], &of, 4, "also later");
+    net
+}
+
+/// A node without a cache has been down for a day.
+#[test]
+fn a_dead_node_keeps_its_prefix_until_it_is_forgotten() {
+    for seed in 0..seeds(20) {
+        for (count, is_forgotten, has_cache) in [2, 4]
+            .into_iter()
+            .flat_map(|it| [(it, false), (it, true)])
+            .flat_map(|(count, it)| [(count, it, false), (count, it, true)])
+        {
+            let mut net = claim_dead_nodes_prefix(count, seed, is_forgotten);
+            let of = [(1, PREFIX), (count, PREFIX)];
+            let owner = if is_forgotten { count } else { 1 };
+            net.kill(0);
+            net.start(0, count);
+            run_asserting_owner(&mut net, 30, &[0, count], &of, owner);
+            if !has_cache {
+                net.lose_records(1);
+            }
+            net.start(1, 0);
+            run_asserting_owner(&mut net, 90, &[0, count], &of, owner);
+            net.start(count + 1, 0);
+            net.run(secs(30));
+            let all: Vec<_> = (0..count + 2).collect();
+            let what = format!("seed {seed}: {count} {is_forgotten} {has_cache}");
+            assert_owner(&net, &all, &of, owner, &what);
+        }
+    }
 }
 
 #[test]

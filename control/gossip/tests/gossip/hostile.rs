@@ -6,8 +6,8 @@ use foca::{AccumulatingRuntime, Foca, PostcardCodec};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use viaduct_gossip::{
-    GossipMessage, MAX_JUMP, Member, NodeRecord, RecordContent, RecordVersion, SignedRecord,
-    TAKE_OVER,
+    GossipMessage, MAX_JUMP, Member, NodeRecord, RecordContent, RecordVersion, STALE_AFTER,
+    SignedRecord,
 };
 
 use crate::net::{Faults, SimNetwork};
@@ -155,7 +155,7 @@ fn swim_impersonation_does_not_make_a_node_stale() {
     let mut net = cluster(NODES, 23, Faults::default());
     net.run(secs(10));
     let mut was_silent = false;
-    let end = net.now + TAKE_OVER * 3;
+    let end = net.now + STALE_AFTER * 3;
     while net.now < end {
         for to in [0, 1] {
             let lie = forged_swim_announcement(&mut net, 2, to);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use net::{Faults, SimNetwork};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use viaduct_gossip::{MAX_DATAGRAM, SMALL_DATAGRAM, SwimTimings, TAKE_OVER, TableKind};
+use viaduct_gossip::{MAX_DATAGRAM, SMALL_DATAGRAM, STALE_AFTER, SwimTimings, TableKind};
 
 const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
@@ -138,7 +138,7 @@ fn reachability_and_staleness_changes_are_reported() {
     assert!(net.run_until(end, |net| !net.snapshot(0, 2).answers));
     let since = net.snapshot(0, 2).silent_since.expect("it is silent");
     assert!(net.take_changed(0).contains("node-2"));
-    net.run((since + TAKE_OVER).saturating_sub(net.now + Duration::from_millis(50)));
+    net.run((since + STALE_AFTER).saturating_sub(net.now + Duration::from_millis(50)));
     assert!(!net.snapshot(0, 2).overdue);
     net.take_changed(0);
     net.run(Duration::from_millis(100));

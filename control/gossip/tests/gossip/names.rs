@@ -1,7 +1,7 @@
 //! Checks who keeps a node's name, and who is at fault, when every node has the CA key.
 
 use viaduct_gossip::{
-    GossipMessage, NodeRecord, RecordContent, SignedRecord, TAKE_OVER, TrustError,
+    GossipMessage, NodeRecord, RecordContent, STALE_AFTER, SignedRecord, TrustError,
 };
 
 use crate::net::{Faults, SimNetwork, address};
@@ -34,7 +34,7 @@ fn start(net: &mut SimNetwork, node: usize) {
 }
 
 #[test]
-fn the_first_machine_keeps_its_name_until_it_is_stale() {
+fn the_first_machine_keeps_its_name_until_it_is_forgotten() {
     for seed in 0..seeds(SEEDS) {
         for (first, later) in [(2, 3), (3, 2)] {
             let mut net = with_shared_ca(4, seed);
@@ -54,7 +54,15 @@ fn the_first_machine_keeps_its_name_until_it_is_stale() {
                 assert!(net.is_excluded(later), "{what}");
             }
             net.kill(first);
-            net.run(TAKE_OVER + secs(60));
+            net.run(STALE_AFTER + secs(60));
+            assert!(has_name(&net, first) && net.is_excluded(later), "{seed}");
+            // Node 1 misses the tombstone.
+            net.kill(1);
+            let now = net.now;
+            net.engine(0).forget("node-2", now).expect("it is silent");
+            net.run(secs(60));
+            start(&mut net, 1);
+            net.run(secs(60));
             assert!(has_name(&net, later) && !net.is_excluded(later), "{seed}");
         }
     }

@@ -72,7 +72,7 @@ impl<'a> Merger<'a> {
         node: &'n NodeAnnouncement,
         member: Option<&NetworkMember<'_>>,
         listed: &BTreeMap<&str, &ClusterNode>,
-    ) -> (bool, bool, bool, bool, u64, &'n str) {
+    ) -> (bool, bool, bool, u64, &'n str) {
         let name = node.name();
         let is_local = |vni| self.sources.networks.iter().any(|it| it.vni.get() == vni);
         let has_chosen_mac = node.record.networks().iter().any(|it| {
@@ -83,7 +83,6 @@ impl<'a> Merger<'a> {
             node.ages.get(&key).copied()
         });
         (
-            node.overdue,
             has_chosen_mac,
             !listed.contains_key(name),
             listed.get(name).is_some_and(|it| it.has_copied_mac),

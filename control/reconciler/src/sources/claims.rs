@@ -4,10 +4,10 @@
 //! considered. Where claims overlap, these criteria decide, in order:
 //!
 //! 1. The node's own allowlist contains the prefix.
-//! 2. The node is reachable, or has been unreachable for less than
-//!    [`TAKE_OVER`](viaduct_gossip::TAKE_OVER).
-//! 3. The claim is older.
-//! 4. The node's name sorts first.
+//! 2. The claim is older.
+//! 3. The node's name sorts first.
+//!
+//! An unreachable node keeps its prefixes, because its pods may still have their addresses.
 //!
 //! The losing node keeps the remainder, split into disjoint prefixes. Each address thus routes to
 //! its owner or nowhere. The kernel fallback uses a prefix's first address as its gateway, so no
@@ -34,7 +34,7 @@ const MAX_PIECES: usize = 20_000;
 const MAX_NAMED: usize = 3;
 
 /// The sort key that ranks competing claims to a prefix. The claim with the lowest key wins.
-type ClaimRank<'a> = (bool, bool, u64, &'a str);
+type ClaimRank<'a> = (bool, u64, &'a str);
 
 /// A node's claim to a prefix, with its rank.
 struct RankedClaim<'a> {
@@ -154,7 +154,7 @@ impl<'a> Merger<'a> {
             let granted = allowed.grant(node.name(), prefix).is_some();
             let since = node.since(part.announced.vni, claim);
             claims.push(RankedClaim {
-                rank: (!granted, node.overdue, since, node.name()),
+                rank: (!granted, since, node.name()),
                 prefix,
                 part,
                 permitted,
@@ -247,11 +247,11 @@ impl<'a> Merger<'a> {
         };
         let Some(since) = since else { return };
         let allowed = allowed.for_network(claim.part.network);
-        let mine: ClaimRank<'_> = (allowed.grant(me, own).is_none(), false, since, me);
+        let mine: ClaimRank<'_> = (allowed.grant(me, own).is_none(), since, me);
         if claim.rank >= mine {
             return;
         }
-        let (_, _, _, name) = claim.rank;
+        let (_, _, name) = claim.rank;
         let prefix = claim.prefix;
         let why = format!("node {name} claimed {prefix} first, so other nodes route it to {name}");
         self.merged.lost.push(LostPrefix {

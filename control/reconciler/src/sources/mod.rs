@@ -130,7 +130,7 @@ pub struct NodeAnnouncement {
     pub record: Arc<NodeRecord>,
     /// Whether the node is reachable by gossip.
     pub reachable: bool,
-    /// Whether the node has been unreachable for [`TAKE_OVER`](viaduct_gossip::TAKE_OVER).
+    /// Whether the node has been unreachable for [`STALE_AFTER`](viaduct_gossip::STALE_AFTER).
     pub overdue: bool,
     /// The source IP of the last datagram received directly from the node, if any.
     pub last_source_ip: Option<IpAddr>,

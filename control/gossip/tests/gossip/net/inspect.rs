@@ -39,7 +39,7 @@ impl SimNetwork {
     }
 
     /// Returns the node that `observer` sees as the winner among the competing prefix `claims`.
-    /// Nodes that are not stale take precedence over stale ones. Otherwise the oldest claim wins.
+    /// The oldest claim wins.
     pub fn owner(&self, observer: usize, claims: &[(usize, &str)]) -> Option<usize> {
         let engine = self.nodes[observer].engine.as_ref().expect("it runs");
         let rank = |(node, prefix): &(usize, &str)| {
@@ -47,7 +47,7 @@ impl SimNetwork {
             let known = engine.node(name, self.clock(observer));
             let known = known.filter(|it| !it.is_pending)?;
             let age = known.ages.get(&(1, prefix.parse().expect("a prefix")))?;
-            Some((known.overdue, *age, name.clone(), *node))
+            Some((*age, name.clone(), *node))
         };
         claims.iter().filter_map(rank).min().map(|(.., node)| node)
     }

@@ -109,7 +109,7 @@ fn a_network_that_is_listed_twice_counts_once() {
 }
 
 #[test]
-fn oldest_claim_wins_unless_its_node_is_overdue() {
+fn oldest_claim_wins_even_if_its_node_is_unreachable() {
     let me = since(node("node-b", &["192.0.2.2"], &["10.244.2.0/24"]), 5);
     let a = since(node("a", &["192.0.2.1"], &["10.244.1.0/24"]), 3);
     let mut c = since(node("c", &["192.0.2.3"], &["10.244.1.0/24"]), 2);
@@ -124,25 +124,22 @@ fn oldest_claim_wins_unless_its_node_is_overdue() {
             "node-b 10.244.2.0/24: node d claimed 10.244.2.0/24 first, so other nodes route it to d",
         ]
     );
-    c.reachable = false;
+    (c.reachable, c.overdue) = (false, true);
     let all = merged(&[a.clone(), c.clone()]);
-    assert_eq!(learned(&all), ["c 10.244.1.0/24"], "not yet");
+    assert_eq!(learned(&all), ["c 10.244.1.0/24"]);
     assert_eq!(all.1[0].mend.as_deref(), Some("viaduct forget c"));
-    c.overdue = true;
-    let all = merged(&[a.clone(), c.clone()]);
-    assert_eq!(learned(&all), ["a 10.244.1.0/24"]);
     // The claim age that gossip determined overrides the one in the record.
     let mut aged = a.clone();
     aged.ages = Arc::new([((1, net("10.244.1.0/24")), 9)].into());
     let later = since(node("e", &["192.0.2.5"], &["10.244.1.0/24"]), 8);
     assert_eq!(learned(&merged(&[aged, later])), ["e 10.244.1.0/24"]);
-    // Between two unreachable nodes, the older claim wins. This node keeps its own prefix.
+    // Between two unreachable nodes, the older claim wins. This node gains nothing either.
     let mut silent = a;
     (silent.reachable, silent.overdue) = (false, true);
     assert_eq!(learned(&merged(&[silent, c])), ["c 10.244.1.0/24"]);
     let mut silent = d;
     (silent.reachable, silent.overdue) = (false, true);
-    assert_eq!(merged(&[me, silent]).1.len(), 1, "not at home");
+    assert_eq!(merged(&[me, silent]).0.lost.len(), 1);
 }
 
 /// This node has widened its prefix from 10.244.2.0/24 to 10.244.0.0/21.
