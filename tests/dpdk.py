@@ -42,8 +42,8 @@ class DpdkCluster(ViaductCluster):
         super().write_manifests(pods)
 
     def memif(self):
-        report = sandbox.run(BINARIES / "viaduct", "interfaces", "-o", "json", "--node", self.nodes[1].name)
-        return next((it["memif"] for it in json.loads(report)["interfaces"] if it.get("memif")), {})
+        interfaces = self.report(self.nodes[1], "interfaces")["interfaces"]
+        return next((it["memif"] for it in interfaces if it.get("memif")), {})
 
     @contextlib.contextmanager
     def application(self, command):

@@ -146,9 +146,12 @@ class ViaductCluster(Cluster):
 
         sandbox.wait_for(f"the network of {self.name}", is_verified)
 
-    def status(self, node: Node) -> Json:
+    def report(self, node: Node, subcommand: str) -> Json:
         agent = ("--node", node.name, "--directory", DIRECTORY)
-        return dict(json.loads(sandbox.run(self.binaries / "viaduct", "status", "-o", "json", *agent)))
+        return dict(json.loads(sandbox.run(self.binaries / "viaduct", subcommand, "-o", "json", *agent)))
+
+    def status(self, node: Node) -> Json:
+        return self.report(node, "status")
 
     def add_pod(self, pod: str, node: Node) -> str:
         """Calls the CNI plugin as a container runtime does, and returns the pod's IP."""
