@@ -309,14 +309,17 @@ impl Merger<'_> {
         }
     }
 
-    /// Returns a CLI command that the operator can run to release the prefixes that `owner` claims.
+    /// Returns the step with which the operator can release the prefixes that `owner` claims.
     /// Returns `None` unless `owner` is an unreachable node.
     fn suggest_fix(&self, owner: PrefixOwner) -> Option<String> {
         let PrefixOwner::Node(node) = owner else {
             return None;
         };
         let node = self.sources.announced.get(node)?;
-        (!node.reachable).then(|| format!("viaduct forget {}", node.name()))
+        (!node.reachable).then(|| match node.source {
+            Source::Kubernetes => format!("delete the Node {}", node.name()),
+            _ => format!("viaduct forget {}", node.name()),
+        })
     }
 
     /// Searches the cluster CIDRs of all networks, and returns the CIDR that contains `address`.

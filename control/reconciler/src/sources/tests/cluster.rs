@@ -43,6 +43,17 @@ fn in_cluster(mut nodes: Vec<ClusterNode>, announced: Vec<NodeAnnouncement>) -> 
     }
 }
 
+#[test]
+fn a_dead_nodes_pod_cidr_is_freed_by_deleting_its_node() {
+    let nodes =
+        [("a", 1), ("c", 3)].map(|(name, n)| cluster_node(name, &["10.244.1.0/24"], Some(n)));
+    let mut dead = node("a", &["192.0.2.1"], &["10.244.1.0/24"]);
+    dead.reachable = false;
+    let (_, rejected) = merge(&in_cluster(nodes.into(), vec![dead]));
+    let fixes = rejected.iter().filter_map(|it| it.mend.as_deref());
+    assert!(fixes.eq(["delete the Node a"]), "{rejected:?}");
+}
+
 fn origins(all: &(MergedState, Vec<RejectedEntry>)) -> Vec<String> {
     let learned = all.0.routes.iter().zip(&all.0.origins);
     let learned = learned.filter_map(|(route, origin)| {
