@@ -450,6 +450,29 @@ fn a_copied_disk_takes_no_routes_from_a_stopped_agent() {
 }
 
 #[test]
+fn a_late_underlay_shows_whether_a_disk_is_a_copy() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    let [observer, mut owner] = [0, 1].map(|n| bed.gossiping_agent(&nodes[n], &[], 1));
+    observer.await_routes(&[2]);
+    owner.stop();
+    let mut twin = twin_of(&bed, &nodes[2], &owner, "state");
+    nodes[2].namespace.run("ip link delete eth0");
+    twin.start();
+    nodes[2].plug();
+    wait_for("the copy's exit", || {
+        twin.log().contains("copied from the machine")
+    });
+    let routes = observer.routes().routes;
+    assert!(routes.iter().all(|it| it.vtep == "192.0.2.2"), "{routes:?}");
+
+    nodes[1].namespace.run("ip link delete eth0");
+    owner.start();
+    nodes[1].plug();
+    wait_for("the original", || owner.status().ready);
+}
+
+#[test]
 fn the_original_gets_its_routes_back_from_a_clone() {
     let mut bed = Testbed::new();
     let nodes = [1, 2, 3].map(|n| bed.node(n, 1));

@@ -10,6 +10,7 @@ use viaduct_config::Config;
 use viaduct_gossip::{Announcement, GossipHandle, NetworkPart, PodGroup};
 use viaduct_reconciler::UnderlayAddresses;
 
+use super::machine::MachineCheck;
 use super::{new_macs, peers};
 use crate::advertisement::Advertisement;
 
@@ -33,6 +34,7 @@ pub(crate) struct NodeAdvertiser {
     /// The last list of pods that this advertiser published.
     pods: Option<Vec<PodGroup>>,
     parts: RecordParts,
+    machine: MachineCheck,
     /// This node's WireGuard key and hostPorts. After a change, the node must be announced again.
     pub(crate) wireguard_key: watch::Receiver<Option<Advertisement>>,
 }
@@ -45,6 +47,7 @@ impl NodeAdvertiser {
         own: UnderlayAddresses,
         parts: RecordParts,
         wireguard_key: watch::Receiver<Option<Advertisement>>,
+        machine: MachineCheck,
     ) -> Self {
         Self {
             gossip,
@@ -53,6 +56,7 @@ impl NodeAdvertiser {
             last_announcement: None,
             pods: None,
             parts,
+            machine,
             wireguard_key,
         }
     }
@@ -144,7 +148,7 @@ impl NodeAdvertiser {
     pub(crate) fn update_addresses(&mut self, current: &[IpAddr]) -> Option<UnderlayAddresses> {
         let own: UnderlayAddresses = current.iter().copied().collect();
         // An underlay without addresses is down. Keep advertising the last ones.
-        if own == self.own || current.is_empty() {
+        if own == self.own || current.is_empty() || !self.machine.has_passed() {
             return None;
         }
         self.own = own;

@@ -5,43 +5,99 @@
 //! still has one of them.
 
 use std::fs;
-use std::path::Path;
+use std::future::pending;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{LinkAddr, SockaddrStorage};
-use viaduct_config::Config;
 use viaduct_encap::MacAddr;
-use viaduct_model::Cluster;
 use viaduct_mounts::state_files;
-use viaduct_reconciler::StartupPreview;
+use viaduct_reconciler::StatusHandle;
 
+use crate::orchestrator::Inputs;
 use crate::state::merge::allowed_gossip_addresses;
 
 /// The file's first line. Each further line has a MAC or an IP address.
 const HEADER: &str = "viaduct machine 1\n";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Checks that the gossip state is this machine's, and records the machine.
-pub(crate) fn claim_state(
-    config: &Config,
-    cluster: Option<&Cluster>,
-    host: &StartupPreview,
-) -> anyhow::Result<()> {
-    let node = &config.node.name;
-    let mac = host.underlay.as_ref().and_then(|it| it.mac);
-    let (Some(gossip), Some(mac)) = (&config.gossip, mac) else {
-        return Ok(());
-    };
-    // A Node object says which machine has the name.
-    if config.has_api_servers() || allowed_gossip_addresses(config, cluster).contains_key(node) {
-        return Ok(());
+/// The comparison of `NODE.machine` with this machine. It waits for a missing underlay, and the node
+/// is not announced meanwhile. Clones share the result.
+#[derive(Clone)]
+pub(crate) struct MachineCheck {
+    path: PathBuf,
+    underlay: String,
+    has_passed: Arc<AtomicBool>,
+}
+
+impl MachineCheck {
+    /// Runs the check, if the underlay exists.
+    pub(crate) fn start(inputs: &Inputs, underlay: &str) -> anyhow::Result<Self> {
+        let config = inputs.desired.config();
+        let cluster = inputs.cluster.as_ref().map(|it| &*it.cluster);
+        let node = &config.node.name;
+        // A Node object says which machine has the name.
+        let has_node = config.has_api_servers()
+            || allowed_gossip_addresses(config, cluster).contains_key(node);
+        let gossip = config.gossip.as_ref().filter(|_| !has_node);
+        let path = gossip.map(|it| it.state.join(format!("{node}.machine")));
+        let this = Self {
+            has_passed: Arc::new(path.is_none().into()),
+            path: path.unwrap_or_default(),
+            underlay: underlay.to_owned(),
+        };
+        if !this.has_passed() {
+            this.run(&inputs.underlay.iter().collect::<Vec<_>>())?;
+        }
+        Ok(this)
     }
-    let ips = host.addresses.iter().map(|it| it.to_string());
-    let underlay: Vec<_> = [mac.to_string()].into_iter().chain(ips).collect();
-    let all = getifaddrs().context("cannot list the host's addresses")?;
-    let present: Vec<_> = all.filter_map(|it| format_address(&it.address?)).collect();
-    let path = gossip.state.join(format!("{node}.machine"));
-    check_and_record(&path, &underlay, &present)
+
+    pub(crate) fn has_passed(&self) -> bool {
+        self.has_passed.load(Relaxed)
+    }
+
+    /// Runs the check once a late underlay has an address. Returns only if it fails.
+    pub(crate) async fn finish(&self, status: &StatusHandle) -> String {
+        while !self.has_passed() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let ips = &status.get().underlay_addresses;
+            if !ips.is_empty()
+                && let Err(error) = self.run(ips)
+            {
+                return format!("{error:#}");
+            }
+        }
+        pending().await
+    }
+
+    fn run(&self, ips: &[IpAddr]) -> anyhow::Result<()> {
+        let all = getifaddrs().context("cannot list the host's addresses")?;
+        let all: Vec<_> = all.collect();
+        let is_underlay = |it: &&InterfaceAddress| it.interface_name == self.underlay;
+        // A tunnel has no MAC, so the host's first Ethernet interface stands in.
+        let mac = all.iter().filter(is_underlay).chain(&all).find_map(mac_of);
+        let ips = ips.iter().map(ToString::to_string);
+        let own: Vec<_> = mac.into_iter().chain(ips).collect();
+        if all.iter().any(|it| is_underlay(&it)) && !own.is_empty() {
+            let present = all.iter().filter_map(|it| format_address(&it.address?));
+            check_and_record(&self.path, &own, &present.collect::<Vec<_>>())?;
+            self.has_passed.store(true, Relaxed);
+        }
+        Ok(())
+    }
+}
+
+fn mac_of(interface: &InterfaceAddress) -> Option<String> {
+    let address = interface.address?;
+    let link = address.as_link_addr()?;
+    let is_ethernet = link.hatype() == nix::libc::ARPHRD_ETHER;
+    format_address(&address).filter(|_| is_ethernet)
 }
 
 fn format_address(address: &SockaddrStorage) -> Option<String> {
@@ -65,7 +121,8 @@ fn check_and_record(path: &Path, underlay: &[String], present: &[String]) -> any
     );
     let after = format!("{HEADER}{}\n", underlay.join("\n"));
     // An underlay that has only its MAC is still waiting for DHCP.
-    if after != before && (underlay.len() > 1 || listed.is_empty()) {
+    let has_ip = underlay.iter().any(|it| it.parse::<IpAddr>().is_ok());
+    if after != before && (has_ip || listed.is_empty()) {
         // A failed write is reported in the status, and repeated.
         let _ = state_files::store(path, after.as_bytes(), 0o600);
     }

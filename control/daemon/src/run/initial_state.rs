@@ -16,6 +16,7 @@ use crate::cni;
 use crate::encryption::{EncryptionManager, PlanInputs};
 use crate::features;
 use crate::gossip::announcer::NodeAdvertiser;
+use crate::gossip::machine::MachineCheck;
 use crate::gossip::peers;
 use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
 use crate::orchestrator::{InitialState, Inputs, NodePlan};
@@ -85,6 +86,7 @@ pub(super) fn start_gossip(
     inputs: &Inputs,
     first: NodePlan,
     encryption: &EncryptionManager,
+    machine: &MachineCheck,
 ) -> anyhow::Result<(Option<Gossip>, NodeAdvertiser)> {
     let cluster = inputs.cluster.as_ref().map(|it| &*it.cluster);
     let key = encryption.first_advertisement(&inputs.desired, cluster);
@@ -92,10 +94,13 @@ pub(super) fn start_gossip(
     let pods = first.advertised_pods.map(Arc::unwrap_or_clone);
     let config = inputs.desired.config();
     let is_fast = features::needs(config).fast_failover;
-    let gossip = peers::start(config, inputs.underlay, key, parts, cluster, pods, is_fast)?;
+    // A node without addresses is not announced.
+    let own = Some(inputs.underlay).filter(|_| machine.has_passed());
+    let own = own.unwrap_or_default();
+    let gossip = peers::start(config, own, key, parts, cluster, pods, is_fast)?;
     let handle = gossip.as_ref().map(Gossip::handle);
     let keys = encryption.advertisements();
-    let announcer = NodeAdvertiser::new(handle, inputs.underlay, first.record_parts, keys);
+    let announcer = NodeAdvertiser::new(handle, own, first.record_parts, keys, machine.clone());
     Ok((gossip, announcer))
 }
 

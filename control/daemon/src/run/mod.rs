@@ -41,7 +41,7 @@ use crate::datapath::shared_router::SharedRouter;
 use crate::domains::DomainPolicies;
 use crate::encryption::EncryptionManager;
 use crate::features::{self, Features};
-use crate::gossip::machine::claim_state;
+use crate::gossip::machine::MachineCheck;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd;
@@ -193,14 +193,14 @@ async fn serve(
     let mut options = agent_options(config);
     let desired = recover(config, &kernel, cluster_state.as_ref()).await?;
     let host = preview(&kernel, &options).await?;
-    claim_state(config, cluster_state.as_ref().map(|it| &*it.cluster), &host)?;
     let mut inputs = Inputs::new(desired, host.addresses);
     inputs.set_cluster(cluster_state);
+    let machine = MachineCheck::start(&inputs, &options.underlay.name)?;
     record_pin_ownership(config);
     let encryption = EncryptionManager::new(config)?;
     let mut planner = Planner::load(config, features::planners(config));
-    let (gossip, announcer) =
-        start_gossip(&inputs, planner.first_advertisement(&inputs), &encryption)?;
+    let first = planner.first_advertisement(&inputs);
+    let (gossip, announcer) = start_gossip(&inputs, first, &encryption, &machine)?;
     let handle = gossip.as_ref().map(Gossip::handle);
 
     let (services, (publisher, readers)) = (ServiceMaps::new(config), FibPublisher::new());
@@ -270,7 +270,8 @@ async fn serve(
     let background = background_tasks(config, &handler, &kernel, agent.handle());
     let mut failure = None;
     let stop = async {
-        failure = await_exit(stop, &router, node_status, encrypting).await;
+        let copy = machine.finish(&handler.agent);
+        failure = await_exit(stop, &router, node_status, encrypting, copy).await;
         announce_exit(&handler, failure.is_some()).await;
     };
     // Of these tasks, only the reconciler ever returns.

@@ -184,11 +184,13 @@ pub(super) async fn await_exit(
     router: &SharedRouter,
     node_status: impl Future<Output = String>,
     encryption: impl Future<Output = String>,
+    copied_state: impl Future<Output = String>,
 ) -> Option<String> {
     tokio::select! {
         () = stop.wait() => None,
         why = failed_thread(router) => Some(why),
         why = node_status => Some(why),
         why = encryption => Some(why),
+        why = copied_state => Some(why),
     }
 }
