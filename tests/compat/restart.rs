@@ -200,6 +200,7 @@ pub(super) fn cluster_cache(release: &Release, name: &str) {
         policies: true,
         web: None,
         counters: Arc::default(),
+        peer_votes: tokio::sync::watch::Sender::default(),
         all_pods: false,
         apis: OptionalApi::ALL.into(),
     };

@@ -1,6 +1,7 @@
 //! Checks that a host with another Node's name, address, MAC or podCIDR takes nothing, and that it
 //! alone is not ready.
 
+use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -148,6 +149,14 @@ fn a_new_node_whose_manifest_copies_another_is_not_ready() {
     }
 }
 
+/// Waits until `agent` routes node 2's podCIDRs to it, and has no route to node 1.
+fn await_holder(agent: &TestAgent) {
+    wait_for("routes to the holder", || {
+        let routes = agent.routes().routes;
+        routes.len() == 2 && routes.iter().all(|it| it.vtep == "192.0.2.2")
+    });
+}
+
 #[test]
 fn gossip_shows_a_new_node_who_holds_a_manifests_pod_cidr() {
     let mut bed = Testbed::new();
@@ -156,10 +165,8 @@ fn gossip_shows_a_new_node_who_holds_a_manifests_pod_cidr() {
         bed.manifest(&format!("{n}.json"), &undated(&bed, n, n, n));
     }
     let gossip = bed.gossip(1, CLUSTER);
-    let [mut copier, _holder] = [0, 1].map(|it| start_with_manifests(&bed, &nodes[it], &gossip));
+    let [mut copier, mut holder] = [0, 1].map(|it| start_with_manifests(&bed, &nodes[it], &gossip));
     copier.await_routes(&[2, 3]);
-    // The age of a claim counts whole seconds.
-    sleep(Duration::from_millis(1100));
     copier.stop();
     bed.manifest("1.json", &undated(&bed, 1, 2, 1));
     copier.edit_config("10.244.1.0/24", "10.244.2.0/24");
@@ -167,8 +174,42 @@ fn gossip_shows_a_new_node_who_holds_a_manifests_pod_cidr() {
     copier.start();
     await_state(&copier, "claimed 10.244.2.0/24 first", false);
     let new = start_with_manifests(&bed, &nodes[2], &gossip);
-    wait_for("routes to the holder", || {
-        let routes = new.routes().routes;
-        routes.len() == 2 && routes.iter().all(|it| it.vtep == "192.0.2.2")
-    });
+    await_holder(&new);
+
+    // A reinstallation leaves the holder no record, and makes its gossip claim the younger one.
+    holder.stop();
+    let cache = holder.directory.join(format!("{}.manifests", holder.name));
+    fs::remove_dir_all(cache).expect("removed");
+    for file in ["refused-objects", "claims", "records"] {
+        fs::remove_file(bed.state().join(format!("{}.{file}", holder.name))).expect(file);
+    }
+    holder.start();
+    await_state(&holder, "", true);
+    await_state(&copier, "claimed 10.244.2.0/24 first", false);
+    await_holder(&new);
+}
+
+#[test]
+fn gossip_shows_a_new_node_who_holds_a_manifests_mac() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2, 3].map(|n| bed.node(n, 1));
+    let container = Container::new(&bed.namespace("web"));
+    let write = |n: u8, mac| {
+        let node = object(&bed, n, 2000 + u16::from(n), n, mac);
+        bed.manifest(&format!("{n}.json"), &node.to_string());
+    };
+    for n in 1..=3 {
+        write(n, n);
+    }
+    let gossip = bed.gossip(2, CLUSTER);
+    let holder = start_with_manifests(&bed, &nodes[1], &gossip);
+    holder.await_routes(&[1, 3]);
+    write(1, 2);
+    holder.await_routes(&[3]);
+    let new = start_with_manifests(&bed, &nodes[2], &gossip);
+    // No pod starts with routes to the copier.
+    Runtime::new(&new).add(&container);
+    let routes = new.routes().routes;
+    assert!(routes.iter().all(|it| it.vtep == "192.0.2.2"), "{routes:?}");
+    await_holder(&new);
 }

@@ -182,6 +182,29 @@ fn refusals_of_manifests_survive_a_reboot() {
     await_refused(&agent, &EDITED);
 }
 
+#[test]
+fn gossip_shows_a_new_node_who_holds_a_quota() {
+    let mut bed = Testbed::new();
+    let nodes = [1, 2].map(|n| bed.node(n, 1));
+    let (gossip, manifests) = (bed.gossip(1, CLUSTER), bed.manifests());
+    let more = format!("{gossip}[kubernetes]\nmanifests = {manifests:?}\npolicies = true\n");
+    let await_refused = |agent: &TestAgent, refused: &[&str]| {
+        wait_for(&format!("{} to refuse {refused:?}", agent.name), || {
+            let problems = agent.status().problems.into_iter();
+            let mut objects: Vec<_> = problems.filter_map(|it| it.object).collect();
+            objects.retain(|it| it.starts_with("NetworkPolicy "));
+            objects == refused
+        });
+    };
+    write_manifests(&bed, false);
+    let first = start(&bed, &nodes[0], &more);
+    write_manifests(&bed, true);
+    await_refused(&first, &EDITED[..1]);
+    let new = start(&bed, &nodes[1], &more);
+    await_refused(&new, &EDITED[..1]);
+    await_refused(&first, &EDITED[..1]);
+}
+
 /// Kills the agent, and removes the files that a reboot removes.
 fn power_off(agent: &mut TestAgent) {
     agent.kill();

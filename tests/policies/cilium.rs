@@ -177,6 +177,7 @@ fn predict<'a>(topology: &Topology<4>, probes: &'a [Probe]) -> BTreeSet<&'a Prob
         apis: vec![OptionalApi::CiliumPolicies],
         web: None,
         counters: Arc::default(),
+        peer_votes: tokio::sync::watch::Sender::default(),
     };
     let (_, status) = tokio::sync::watch::channel(DesiredStatus::default());
     let cluster = Arc::clone(&watch(options, status).expect("a watch").borrow().cluster);

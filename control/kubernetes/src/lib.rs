@@ -49,6 +49,6 @@ pub use status::desired::{
     DesiredStatus, EventProblem, EventReason, GatewayUpdates, GatewayWriteTarget, LbStatusUpdates,
 };
 pub use watch::{
-    ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope,
-    WebScope, read_cluster_cache, watch, watch_api_servers,
+    ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, RefusalVotes, Votes, WatchError,
+    WatchOptions, WatchScope, WebScope, read_cluster_cache, watch, watch_api_servers,
 };

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use viaduct_model::{Cluster, Problem};
 
+use crate::watch::RefusalVotes;
+
 /// A snapshot of the cluster's objects. It also records the health of the API servers or manifest
 /// files that supply the objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,4 +23,8 @@ pub struct ClusterState {
     /// The Unix time, in seconds, since which no API server has confirmed that the objects are
     /// current. `None` while the objects are up to date.
     pub stale_since: Option<u64>,
+    /// With manifests, the refusals that this node shares by gossip.
+    pub votes: RefusalVotes,
+    /// Whether the peers' votes, which are not known yet, may overturn a podCIDR's or MAC's holder.
+    pub has_guessed_holder: bool,
 }

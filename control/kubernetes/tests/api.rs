@@ -297,6 +297,7 @@ fn start_watcher(
         node: NODE.to_owned(),
         source: origin,
         counters: Arc::default(),
+        peer_votes: watch::Sender::default(),
         all_pods: false,
         apis: Vec::new(),
     };

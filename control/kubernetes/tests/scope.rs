@@ -421,6 +421,7 @@ fn an_ingress_ignores_manifests_outside_its_scope() {
             policies: false,
             web: Some(web_scope(&["shop"], gateways)),
             counters: Arc::default(),
+            peer_votes: tokio::sync::watch::Sender::default(),
             all_pods: false,
             apis: Vec::new(),
         };

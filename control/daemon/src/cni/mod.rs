@@ -182,16 +182,17 @@ impl CniHandler {
     }
 
     /// Waits until gossip shows whether another node holds this node's prefixes. A Node object
-    /// reserves those of the default network.
+    /// reserves those of the default network, unless Node manifests conflict.
     async fn wait_for_peers(&self, request: &AddRequest) -> Result<(), CniError> {
         const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
         let state = self.orchestrator.state();
         let config = state.desired.config();
-        if state.has_node() && network_index(config, request.network.as_deref())? == 0 {
+        let is_reserved = state.has_node() && !state.merged.has_guessed_holder;
+        if is_reserved && network_index(config, request.network.as_deref())? == 0 {
             return Ok(());
         }
         let mut states = self.orchestrator.states();
-        let joined = states.wait_for(|state| !state.merged.is_joining);
+        let joined = states.wait_for(|it| !it.merged.is_joining && !it.merged.has_guessed_holder);
         if timeout(JOIN_TIMEOUT, joined).await.is_ok() {
             return Ok(());
         }

@@ -4,5 +4,6 @@ pub(crate) mod announcer;
 pub(crate) mod machine;
 mod new_macs;
 pub(crate) mod peers;
+pub(crate) mod refusals;
 pub(crate) mod trust;
 pub(crate) mod wireguard_key;

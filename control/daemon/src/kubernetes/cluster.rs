@@ -14,7 +14,7 @@ use viaduct_config::{Config, KubernetesConfig, Mac, RuntimeConfig};
 use viaduct_encap::{MacAddr, VtepMacs};
 use viaduct_kubernetes::{
     ApiCounters, ApiServerConfig, ClusterState, DesiredStatus, ManifestDirectory, ObjectSource,
-    WatchOptions, read_cluster_cache, watch,
+    RefusalVotes, WatchOptions, read_cluster_cache, watch,
 };
 use viaduct_model::{Cluster, Node, ObjectName, Objects, Pod, Vtep};
 use viaduct_netlink::{Kernel, VxlanDevice};
@@ -37,6 +37,7 @@ const NO_NODE: &str = "`name` in [node], or NODE_NAME, must be the Node's name";
 pub(crate) struct ClusterWatch {
     pub(crate) states: watch::Receiver<ClusterState>,
     pub(crate) node_status: watch::Sender<DesiredStatus>,
+    pub(crate) peer_votes: watch::Sender<Option<RefusalVotes>>,
     /// The state of the connection to the API servers. `None` if the objects come from manifest
     /// files.
     pub(crate) contact: Option<Arc<ApiCounters>>,
@@ -84,6 +85,7 @@ pub(crate) fn options(config: &Config) -> Option<WatchOptions> {
         apis: Vec::new(),
         web: None,
         counters: Arc::default(),
+        peer_votes: watch::Sender::default(),
     })
 }
 
@@ -98,10 +100,12 @@ pub(crate) fn start(
     let (own, status_receiver) = watch::channel(DesiredStatus::default());
     let contact = Arc::clone(&options.counters);
     let uses_api_servers = matches!(options.source, ObjectSource::Servers { .. });
+    let peer_votes = options.peer_votes.clone();
     let said = watch(options, status_receiver)?;
     Ok(Some(ClusterWatch {
         states: said,
         node_status: own,
+        peer_votes,
         contact: uses_api_servers.then_some(contact),
         assigns_pod_cidrs: config.lacks_pod_prefixes(),
     }))
@@ -322,7 +326,6 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
     ClusterNode {
         name: name.to_owned(),
         since: node.created.saturating_add(delay),
-        is_dated: node.created != 0,
         ready: node.ready,
         has_copied_mac: node.has_copied_mac,
         prefixes: node.prefixes.clone(),

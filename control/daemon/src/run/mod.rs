@@ -42,6 +42,7 @@ use crate::domains::DomainPolicies;
 use crate::encryption::EncryptionManager;
 use crate::features::{self, Features};
 use crate::gossip::machine::MachineCheck;
+use crate::gossip::refusals;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
 use crate::health::systemd;
@@ -266,6 +267,7 @@ async fn serve(
     finish_takeover(&router);
     notify_ready(config);
 
+    let peer_votes = cluster.as_ref().map(|it| it.peer_votes.clone());
     let node_status = report_node_status(cluster, config, handler.clone(), install_cni);
     let background = background_tasks(config, &handler, &kernel, agent.handle());
     let mut failure = None;
@@ -278,6 +280,7 @@ async fn serve(
     let plane = tokio::select! {
         plane = agent.run(stop) => plane,
         never = orchestrator.run(cluster_states, dns_addresses, hang_up) => match never {},
+        never = refusals::count_votes(config, handler.gossip.clone(), peer_votes) => match never {},
         never = background => match never {},
         never = serve_control(socket, config, handler.clone()) => match never {},
         never = run_gossip(gossip) => match never {},

@@ -34,6 +34,8 @@ pub(crate) struct MergeResult {
     pub(crate) gossip_addresses: Arc<GossipAddresses>,
     /// Whether gossip is still waiting for the records that may show a prefix as lost.
     pub(crate) is_joining: bool,
+    /// Whether the peers' votes may still overturn the holder of a manifest's podCIDR or MAC.
+    pub(crate) has_guessed_holder: bool,
     /// Set if this node is no member of the cluster. It then assigns no address and attracts no
     /// traffic.
     pub(crate) exclusion: Option<Exclusion>,
@@ -79,6 +81,7 @@ impl MergeResult {
             refused,
             gossip_addresses,
             is_joining: own_node.is_some_and(|it| it.is_joining),
+            has_guessed_holder: false,
             exclusion,
             other_machine: None,
             pod_problems: Vec::new(),

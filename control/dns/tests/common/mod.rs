@@ -24,6 +24,7 @@ pub fn cluster(manifests: &str) -> (TempDir, watch::Receiver<ClusterState>) {
         policies: false,
         web: None,
         counters: std::sync::Arc::default(),
+        peer_votes: watch::Sender::default(),
         all_pods: false,
         apis: Vec::new(),
     };

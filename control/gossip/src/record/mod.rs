@@ -7,6 +7,7 @@
 //!
 //! Pods are advertised in separate parts, numbered from [`MAX_PARTS`]. The head encodes their
 //! number as the port of a network with VNI 0, so releases without pod records still accept it.
+//! That network's delegations are the record's [extensions](NetworkPart::from_extensions).
 
 mod signed;
 
@@ -153,6 +154,29 @@ pub struct Delegation {
 }
 
 impl NetworkPart {
+    /// Encodes pairs of a kind and a value, which releases without that kind relay and ignore.
+    /// Returns `None` without any. `KIND-VALUE` must be valid as a node name, and the node must
+    /// advertise its pods.
+    pub fn from_extensions<'a>(all: impl Iterator<Item = (&'a str, String)>) -> Option<Self> {
+        let entries = all.map(|(kind, value)| Delegation {
+            prefix: IpNet::default(),
+            to: format!("{kind}-{value}"),
+        });
+        Some(Self::placeholder(entries.collect())).filter(|it| !it.delegated.is_empty())
+    }
+
+    const fn placeholder(delegated: Vec<Delegation>) -> Self {
+        Self {
+            vni: PODS_VNI,
+            port: 0,
+            mac: [0; 6],
+            mac6: [0; 6],
+            prefixes: Vec::new(),
+            moved: Vec::new(),
+            delegated,
+        }
+    }
+
     /// Returns a copy of this network's description with empty lists of prefixes, moved pods and
     /// delegations.
     #[must_use]
@@ -241,19 +265,24 @@ impl NodeRecord {
     }
 
     /// Stores in a record's first datagram-sized part the number of parts that list the node's
-    /// pods. Call this at most once per record.
+    /// pods.
     pub(super) fn declare_pod_parts(&mut self, parts: u16) {
         if let RecordContent::Here { networks, .. } = &mut self.content {
-            networks.push(NetworkPart {
-                vni: PODS_VNI,
-                port: parts,
-                mac: [0; 6],
-                mac6: [0; 6],
-                prefixes: Vec::new(),
-                moved: Vec::new(),
-                delegated: Vec::new(),
-            });
+            match networks.iter_mut().find(|it| it.vni == PODS_VNI) {
+                Some(extension) => extension.port = parts,
+                None => networks.push(NetworkPart {
+                    port: parts,
+                    ..NetworkPart::placeholder(Vec::new())
+                }),
+            }
         }
+    }
+
+    /// Returns the values of one `kind` of [`NetworkPart::from_extensions`].
+    pub fn extensions<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a str> {
+        let networks = self.networks().iter().filter(|it| it.vni == PODS_VNI);
+        let entries = networks.flat_map(|it| &it.delegated);
+        entries.filter_map(move |it| it.to.strip_prefix(kind)?.strip_prefix('-'))
     }
 
     /// Returns the networks, with their prefixes, that this part of a node's advertised state

@@ -86,6 +86,19 @@ type RecordWithoutPods = (
 );
 
 #[test]
+fn an_extension_shares_its_network_with_the_number_of_pod_parts() {
+    let mut head = record("node-a", 3, 4);
+    if let RecordContent::Here { networks, .. } = &mut head.content {
+        let entries = [("kind", "a-1".to_owned())];
+        networks.extend(NetworkPart::from_extensions(entries.into_iter()));
+    }
+    head.declare_pod_parts(7);
+    assert_eq!((head.pod_parts(), head.validate()), (Some(7), Ok(())));
+    assert!(head.extensions("kind").eq(["a-1"]));
+    assert_eq!(head.extensions("kin").count(), 0);
+}
+
+#[test]
 fn older_releases_decode_a_head_that_declares_pod_parts() {
     let mut head = record("node-a", 3, 4);
     assert_eq!(head.pod_parts(), None);

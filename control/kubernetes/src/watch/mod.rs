@@ -23,6 +23,7 @@ use viaduct_model::{Admission, intern};
 pub use self::api_server::{ApiAccess, watch_api_servers};
 pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
 use self::manifest_admission::ManifestAdmission;
+pub use self::manifest_admission::{RefusalVotes, Votes};
 pub(crate) use self::reflector::Watchable;
 pub use self::scope::{PolicyUse, WatchScope, WebScope};
 use crate::client::counters::ApiCounters;
@@ -54,6 +55,8 @@ pub struct WatchOptions {
     pub web: Option<WebScope>,
     /// The counters to update for API requests.
     pub counters: Arc<ApiCounters>,
+    /// With manifests, the votes of this node's gossip peers, once they are known.
+    pub peer_votes: watch::Sender<Option<RefusalVotes>>,
 }
 
 /// The source of a cluster's objects.
@@ -114,8 +117,9 @@ pub fn watch(
                 apis,
             };
             let mut manifests = Manifests::open(directory, purpose);
-            sender.send_replace(manifest_state(&mut manifests, &mut admission, &scope));
-            thread.spawn(move || poll_manifests(manifests, admission, &scope, &sender))
+            sender.send_replace(manifest_state(&mut manifests, &mut admission, &scope, None));
+            let peers = options.peer_votes;
+            thread.spawn(move || poll_manifests(manifests, admission, &scope, &peers, &sender))
         }
         ObjectSource::Servers {
             servers,
@@ -157,13 +161,16 @@ fn poll_manifests(
     mut manifests: Manifests,
     mut admission: ManifestAdmission,
     scope: &WatchScope,
+    peer_votes: &watch::Sender<Option<RefusalVotes>>,
     sender: &watch::Sender<ClusterState>,
 ) {
     manifests.save();
+    let mut peers = None;
     while !sender.is_closed() {
         thread::sleep(POLL_INTERVAL);
-        if manifests.poll() {
-            let new = manifest_state(&mut manifests, &mut admission, scope);
+        let before = std::mem::replace(&mut peers, peer_votes.borrow().clone());
+        if manifests.poll() || peers != before {
+            let new = manifest_state(&mut manifests, &mut admission, scope, peers.as_ref());
             // The next agent must not start from an older state than this one applies.
             manifests.save();
             sender.send_if_modified(|known| {
@@ -181,6 +188,7 @@ fn manifest_state(
     manifests: &mut Manifests,
     admission: &mut ManifestAdmission,
     scope: &WatchScope,
+    peers: Option<&RefusalVotes>,
 ) -> ClusterState {
     let mut state = manifests.state();
     if let Some(web) = &scope.web {
@@ -191,6 +199,6 @@ fn manifest_state(
         });
         state.object_problems = others.cloned().collect();
     }
-    admission.apply(Arc::make_mut(&mut state.cluster));
+    admission.apply(&mut state, peers);
     state
 }

@@ -36,6 +36,7 @@ use self::quota::{Limit, Limited, Quota};
 use crate::cluster::Cluster;
 use crate::endpoint_slice::EndpointSlice;
 use crate::network_policy::{NetworkPolicy, PolicyRule, PortMatch, RulePeer};
+use crate::node::Node;
 use crate::object::{ObjectName, Objects};
 use crate::problem::{ObjectRef, Problem};
 use crate::selector::{Operator, Selector};
@@ -229,12 +230,18 @@ impl Admission {
         this
     }
 
-    /// Creates an admission in which the Node `new` loses a tie for a VTEP MAC or podCIDR, because it
-    /// cannot have used them yet. Manifests often lack the creation times that would decide.
-    pub fn with_new_node(new: Option<String>) -> Self {
-        let mut this = Self::default();
-        this.nodes.new_node = new;
-        this
+    /// Makes the Node `new` lose a tie for a VTEP MAC or podCIDR, because it cannot have used them
+    /// yet. Manifests often lack the creation times that would decide.
+    pub fn set_new_node(&mut self, new: Option<String>) {
+        self.nodes.new_node = new;
+    }
+
+    fn pod_cidr_refusal(node: &str) -> String {
+        format!("Node {node} podCIDR")
+    }
+
+    fn mac_refusal(node: &str) -> String {
+        format!("Node {node}")
     }
 
     /// Returns the holder of each VTEP MAC and podCIDR, as entries for [`Self::follow`].
@@ -245,21 +252,34 @@ impl Admission {
     /// Gives all other objects of `cluster` precedence over the `refused` ones. The entries come
     /// from [`Cluster::refused_objects`], [`Cluster::witnessed_refusals`] or [`Self::held_by_nodes`].
     pub fn follow(&mut self, cluster: &Cluster, refused: &BTreeSet<String>) {
-        fn remove<V>(all: &mut Objects<ObjectName, V>, kind: &str, refused: &BTreeSet<String>) {
-            for name in all.clone().keys() {
-                if refused.contains(&ObjectRef::new("", kind, name.clone()).to_string()) {
-                    all.remove(name);
-                }
-            }
-        }
         if refused.is_empty() {
             return;
         }
         let held = refused.iter().filter(|it| is_held_entry(it));
         self.nodes.held.extend(held.cloned());
-        let mut others = cluster.clone();
-        for name in refused.iter().filter_map(|it| it.strip_prefix("Node ")) {
-            others.nodes.remove(name);
+        self.prefer_others(cluster, |entry| refused.contains(entry));
+    }
+
+    /// Like [`Self::follow`], for refusals that can be tested but not listed.
+    pub fn prefer_others(&mut self, cluster: &Cluster, is_refused: impl Fn(&str) -> bool) {
+        fn remove<V>(all: &mut Objects<ObjectName, V>, kind: &str, refused: &dyn Fn(&str) -> bool) {
+            for name in all.clone().keys() {
+                if refused(&ObjectRef::new("", kind, name.clone()).to_string()) {
+                    all.remove(name);
+                }
+            }
+        }
+        let (mut others, refused) = (cluster.clone(), &is_refused);
+        // A Node keeps the claim that is not refused.
+        for (name, node) in &cluster.nodes {
+            let loses_mac = refused(&Self::mac_refusal(name));
+            let loses_prefixes = refused(&Self::pod_cidr_refusal(name));
+            if loses_mac || loses_prefixes {
+                let mut node = Node::clone(node);
+                node.vtep.take_if(|_| loses_mac);
+                node.prefixes.retain(|_| !loses_prefixes);
+                others.nodes.insert(name.clone(), node.into());
+            }
         }
         remove(&mut others.services, "Service", refused);
         remove(&mut others.policies, "NetworkPolicy", refused);
@@ -340,13 +360,14 @@ impl Cluster {
         problems.map(|it| it.object.to_string())
     }
 
-    /// Returns the kind and name of each Node that has another's VTEP MAC or podCIDR.
-    pub(crate) fn refused_nodes(&self) -> impl Iterator<Item = String> {
-        let copiers = self
-            .nodes
-            .iter()
-            .filter(|(_, it)| it.has_copied_mac || it.has_copied_prefix);
-        copiers.map(|(name, _)| format!("Node {name}"))
+    /// Returns an entry for each Node that has another's VTEP MAC, and for each that has another's
+    /// podCIDR.
+    pub fn refused_nodes(&self) -> impl Iterator<Item = String> {
+        self.nodes.iter().flat_map(|(name, it)| {
+            let mac = it.has_copied_mac.then(|| Admission::mac_refusal(name));
+            let prefix = (it.has_copied_prefix).then(|| Admission::pod_cidr_refusal(name));
+            mac.into_iter().chain(prefix)
+        })
     }
 
     /// Returns a problem for each network policy that [`Admission`] has rejected for exceeding a

@@ -183,6 +183,19 @@ mod tests {
     }
 
     #[test]
+    fn a_node_with_a_copied_mac_keeps_its_pod_cidr() {
+        let (mut cluster, mut admission) = (cluster(), Admission::default());
+        for name in ["old", "young"] {
+            let node = std::sync::Arc::make_mut(cluster.nodes.get_mut(name).expect("a Node"));
+            node.prefixes = vec!["10.0.2.0/24".parse().expect("a prefix")];
+        }
+        let refused = ["Node old podCIDR", "Node young"].map(str::to_owned);
+        admission.follow(&cluster, &refused.clone().into());
+        admission.apply(&mut cluster);
+        assert!(cluster.refused_nodes().eq(refused));
+    }
+
+    #[test]
     fn only_a_change_of_a_claim_decides_again() {
         let (mut input, mut claims) = (cluster().nodes, super::NodeClaims::default());
         claims.apply(&mut input.clone());

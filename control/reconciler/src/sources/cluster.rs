@@ -25,8 +25,6 @@ pub struct ClusterNode {
     pub name: String,
     /// When the node joined the cluster, in seconds since the Unix epoch.
     pub since: u64,
-    /// Whether the Node has a creation time. Otherwise gossip, if any, dates its claims.
-    pub is_dated: bool,
     /// Whether the Node's `Ready` condition is `True`. `None` if the condition is absent.
     pub ready: Option<bool>,
     /// Whether another Node had one of this node's VTEP MACs first.
@@ -153,15 +151,8 @@ impl Sources {
                     }
                 },
             };
-            let mut ages = claim_ages(&announced, node.since);
-            ages.extend(
-                gossips
-                    .filter(|_| !node.is_dated)
-                    .iter()
-                    .flat_map(|it| &*it.ages),
-            );
             let mut announced = NodeAnnouncement {
-                ages: Arc::new(ages),
+                ages: Arc::new(claim_ages(&announced, node.since)),
                 ..announced
             };
             if self.rules.is_ca_shared && !me {

@@ -61,6 +61,7 @@ pub(crate) fn run(config: &Config) -> anyhow::Result<()> {
                 gateways: ingress_config.gateway_api,
             }),
             counters: Arc::default(),
+            peer_votes: watch::Sender::default(),
             // An EndpointSlice must not route to another namespace's pod.
             all_pods: true,
             apis: Vec::new(),

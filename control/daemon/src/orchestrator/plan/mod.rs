@@ -28,6 +28,7 @@ use super::inputs::Inputs;
 use crate::egress::EgressState;
 use crate::gossip::announcer::RecordParts;
 use crate::gossip::peers::seed_peers;
+use crate::gossip::refusals;
 use crate::kubernetes::dns_service::select_failover_nodes;
 use crate::load_balancer::{AddressAssigner, AssignedServices};
 use crate::state::local_pods::{advertised_pods, labelled_pods};
@@ -133,6 +134,7 @@ impl Planner {
     pub(crate) fn first_advertisement(&mut self, inputs: &Inputs) -> NodePlan {
         self.plan.cluster.clone_from(&inputs.cluster);
         self.plan_pods(inputs);
+        self.plan_refusals(inputs);
         for feature in &self.features {
             feature.restore(&mut self.plan);
         }
@@ -152,6 +154,7 @@ impl Planner {
         let has_new_cluster = self.plan_cluster(inputs, before);
         if has_new_cluster {
             self.plan_pods(inputs);
+            self.plan_refusals(inputs);
         }
         let config = inputs.desired.config();
         if let Some(nodes) = inputs.nodes().filter(|_| config.dns.is_some())
@@ -181,6 +184,7 @@ impl Planner {
             cluster.is_some_and(|it| annotated.update(&it.pods, |pod| is_annotated(config, pod)));
         let has_same_nodes = before.is_some_and(|before| {
             before.nodes() == inputs.nodes()
+                && before.has_guessed_holder() == inputs.has_guessed_holder()
                 && before.gossip == inputs.gossip
                 && before.underlay == inputs.underlay
                 && before.machine == inputs.machine
@@ -226,6 +230,15 @@ impl Planner {
         pods.extend(labelled.map(|(name, pod)| (name, Arc::new(pod))));
         self.plan.advertised_pods = advertised_pods(desired, cluster, &pods).map(Arc::new);
         self.plan.pods = pods;
+    }
+
+    fn plan_refusals(&mut self, inputs: &Inputs) {
+        let config = inputs.desired.config();
+        let is_shared = config.uses_manifests() && config.gossip.is_some();
+        if let Some(state) = inputs.cluster.as_ref().filter(|_| is_shared) {
+            let part = refusals::encode(&state.votes);
+            self.plan.record_parts.insert("refusals", part);
+        }
     }
 }
 

@@ -11,7 +11,6 @@ fn cluster_node(name: &str, prefixes: &[&str], vtep: Option<u8>) -> ClusterNode 
         name: name.to_owned(),
         since: 7,
         ready: None,
-        is_dated: true,
         has_copied_mac: false,
         prefixes: nets(prefixes),
         addresses: vtep
