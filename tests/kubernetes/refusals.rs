@@ -414,7 +414,8 @@ fn a_node_that_joins_leaves_a_mac_to_its_holder() {
 
     api.apply(&json!({ "nodes": [annotated(&bed, 2, 3)] }));
     witness.await_routes(&[3]);
-    let expected = format!("version 1\nNode {}\n", bed.node_name(2));
+    let (copier, mac) = (bed.node_name(2), vtep_mac(3));
+    let expected = format!("version 1\nNode {copier} MAC {mac},{mac}\n");
     for n in [1, 3] {
         wait_for("the witness's list", || {
             annotation(&first, &bed.node_name(n), "viaduct/refusals") == expected

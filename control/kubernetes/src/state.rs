@@ -26,5 +26,5 @@ pub struct ClusterState {
     /// With manifests, the refusals that this node shares by gossip.
     pub votes: RefusalVotes,
     /// Whether the peers' votes, which are not known yet, may overturn a podCIDR's or MAC's holder.
-    pub has_guessed_holder: bool,
+    pub awaits_votes: bool,
 }

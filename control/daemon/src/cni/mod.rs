@@ -185,14 +185,16 @@ impl CniHandler {
     /// reserves those of the default network, unless Node manifests conflict.
     async fn wait_for_peers(&self, request: &AddRequest) -> Result<(), CniError> {
         const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+        const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
         let state = self.orchestrator.state();
         let config = state.desired.config();
-        let is_reserved = state.has_node() && !state.merged.has_guessed_holder;
-        if is_reserved && network_index(config, request.network.as_deref())? == 0 {
+        let mut states = self.orchestrator.states();
+        // Without a peer no vote comes, and other nodes' conflicts must not stop this one.
+        let _ = timeout(VOTE_TIMEOUT, states.wait_for(|it| !it.merged.awaits_votes)).await;
+        if state.has_node() && network_index(config, request.network.as_deref())? == 0 {
             return Ok(());
         }
-        let mut states = self.orchestrator.states();
-        let joined = states.wait_for(|it| !it.merged.is_joining && !it.merged.has_guessed_holder);
+        let joined = states.wait_for(|state| !state.merged.is_joining);
         if timeout(JOIN_TIMEOUT, joined).await.is_ok() {
             return Ok(());
         }

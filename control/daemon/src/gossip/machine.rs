@@ -53,7 +53,7 @@ impl MachineCheck {
             underlay: underlay.to_owned(),
         };
         if !this.has_passed() {
-            this.run(&inputs.underlay.iter().collect::<Vec<_>>())?;
+            this.try_to_pass(&inputs.underlay.iter().collect::<Vec<_>>())?;
         }
         Ok(this)
     }
@@ -63,12 +63,12 @@ impl MachineCheck {
     }
 
     /// Runs the check once a late underlay has an address. Returns only if it fails.
-    pub(crate) async fn finish(&self, status: &StatusHandle) -> String {
+    pub(crate) async fn await_failure(&self, status: &StatusHandle) -> String {
         while !self.has_passed() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let ips = &status.get().underlay_addresses;
             if !ips.is_empty()
-                && let Err(error) = self.run(ips)
+                && let Err(error) = self.try_to_pass(ips)
             {
                 return format!("{error:#}");
             }
@@ -76,21 +76,28 @@ impl MachineCheck {
         pending().await
     }
 
-    fn run(&self, ips: &[IpAddr]) -> anyhow::Result<()> {
+    fn try_to_pass(&self, ips: &[IpAddr]) -> anyhow::Result<()> {
         let all = getifaddrs().context("cannot list the host's addresses")?;
         let all: Vec<_> = all.collect();
         let is_underlay = |it: &&InterfaceAddress| it.interface_name == self.underlay;
-        // A tunnel has no MAC, so the host's first Ethernet interface stands in.
-        let mac = all.iter().filter(is_underlay).chain(&all).find_map(mac_of);
-        let ips = ips.iter().map(ToString::to_string);
-        let own: Vec<_> = mac.into_iter().chain(ips).collect();
-        if all.iter().any(|it| is_underlay(&it)) && !own.is_empty() {
+        if !all.iter().any(|it| is_underlay(&it)) {
+            return Ok(());
+        }
+        // A tunnel has no MAC, so a NIC stands in. IPs alone change too often to identify a machine.
+        let nics = all.iter().filter(|it| is_nic(&it.interface_name));
+        if let Some(mac) = all.iter().filter(is_underlay).chain(nics).find_map(mac_of) {
+            let ips = ips.iter().map(ToString::to_string);
+            let own: Vec<_> = [mac].into_iter().chain(ips).collect();
             let present = all.iter().filter_map(|it| format_address(&it.address?));
             check_and_record(&self.path, &own, &present.collect::<Vec<_>>())?;
-            self.has_passed.store(true, Relaxed);
         }
+        self.has_passed.store(true, Relaxed);
         Ok(())
     }
+}
+
+fn is_nic(interface: &str) -> bool {
+    Path::new(&format!("/sys/class/net/{interface}/device")).exists()
 }
 
 fn mac_of(interface: &InterfaceAddress) -> Option<String> {
@@ -121,8 +128,7 @@ fn check_and_record(path: &Path, underlay: &[String], present: &[String]) -> any
     );
     let after = format!("{HEADER}{}\n", underlay.join("\n"));
     // An underlay that has only its MAC is still waiting for DHCP.
-    let has_ip = underlay.iter().any(|it| it.parse::<IpAddr>().is_ok());
-    if after != before && (has_ip || listed.is_empty()) {
+    if after != before && (underlay.len() > 1 || listed.is_empty()) {
         // A failed write is reported in the status, and repeated.
         let _ = state_files::store(path, after.as_bytes(), 0o600);
     }

@@ -14,7 +14,7 @@ use viaduct_kubernetes::RefusalVotes;
 use crate::util::watch::wait_for_change;
 
 /// The kinds of the record's extension entries. Each value is a digest in hexadecimal.
-const SEEN: &str = "refused";
+const SEEN: &str = "seen";
 const GUESSED: &str = "guessed";
 /// The pause between two counts, each of which reads every record.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -79,6 +79,6 @@ mod tests {
         let part = encode(&votes.into()).expect("a part");
         assert_eq!(part.vni, 0);
         let names = part.delegated.iter().map(|it| &it.to);
-        assert!(names.eq(["refused-000000000000001a", "guessed-000000000000001b"]));
+        assert!(names.eq(["seen-000000000000001a", "guessed-000000000000001b"]));
     }
 }

@@ -69,16 +69,16 @@ impl Inputs {
         self.cluster.as_ref().map(|it| &it.cluster.nodes)
     }
 
-    pub(super) fn has_guessed_holder(&self) -> bool {
+    pub(super) fn awaits_votes(&self) -> bool {
         let cluster = self.cluster.as_ref();
-        self.gossip.is_some() && cluster.is_some_and(|it| it.has_guessed_holder)
+        self.gossip.is_some() && cluster.is_some_and(|it| it.awaits_votes)
     }
 
     /// Merges the pods and routes of `desired` with those from gossip and the Node objects.
     pub(super) fn merge(&self, desired: &DesiredState) -> MergeResult {
         let gossip = self.gossip.as_deref();
         let mut merged = MergeResult::new(desired, self.underlay, gossip, self.cluster.as_ref());
-        merged.has_guessed_holder = self.has_guessed_holder();
+        merged.awaits_votes = self.awaits_votes();
         if let NodeMachine::Other(vtep) = self.machine {
             merged.yield_node(desired.config(), vtep);
         }

@@ -272,7 +272,7 @@ async fn serve(
     let background = background_tasks(config, &handler, &kernel, agent.handle());
     let mut failure = None;
     let stop = async {
-        let copy = machine.finish(&handler.agent);
+        let copy = machine.await_failure(&handler.agent);
         failure = await_exit(stop, &router, node_status, encrypting, copy).await;
         announce_exit(&handler, failure.is_some()).await;
     };

@@ -35,7 +35,7 @@ pub(crate) struct MergeResult {
     /// Whether gossip is still waiting for the records that may show a prefix as lost.
     pub(crate) is_joining: bool,
     /// Whether the peers' votes may still overturn the holder of a manifest's podCIDR or MAC.
-    pub(crate) has_guessed_holder: bool,
+    pub(crate) awaits_votes: bool,
     /// Set if this node is no member of the cluster. It then assigns no address and attracts no
     /// traffic.
     pub(crate) exclusion: Option<Exclusion>,
@@ -81,7 +81,7 @@ impl MergeResult {
             refused,
             gossip_addresses,
             is_joining: own_node.is_some_and(|it| it.is_joining),
-            has_guessed_holder: false,
+            awaits_votes: false,
             exclusion,
             other_machine: None,
             pod_problems: Vec::new(),

@@ -169,7 +169,8 @@ fn poll_manifests(
     while !sender.is_closed() {
         thread::sleep(POLL_INTERVAL);
         let before = std::mem::replace(&mut peers, peer_votes.borrow().clone());
-        if manifests.poll() || peers != before {
+        let is_news = |votes| before.is_none() || !admission.agrees_with(votes);
+        if manifests.poll() || peers != before && peers.as_ref().is_some_and(is_news) {
             let new = manifest_state(&mut manifests, &mut admission, scope, peers.as_ref());
             // The next agent must not start from an older state than this one applies.
             manifests.save();

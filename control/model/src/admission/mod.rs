@@ -31,7 +31,7 @@ use std::sync::Arc;
 use viaduct_ir::changes;
 
 use self::cilium::CiliumAdmission;
-use self::node_claims::{NodeClaims, is_held_entry};
+use self::node_claims::{NodeClaims, is_held_entry, mac_refusal, pod_cidr_refusal};
 use self::quota::{Limit, Limited, Quota};
 use crate::cluster::Cluster;
 use crate::endpoint_slice::EndpointSlice;
@@ -236,14 +236,6 @@ impl Admission {
         self.nodes.new_node = new;
     }
 
-    fn pod_cidr_refusal(node: &str) -> String {
-        format!("Node {node} podCIDR")
-    }
-
-    fn mac_refusal(node: &str) -> String {
-        format!("Node {node}")
-    }
-
     /// Returns the holder of each VTEP MAC and podCIDR, as entries for [`Self::follow`].
     pub fn held_by_nodes(&self) -> impl Iterator<Item = String> {
         self.nodes.held.iter().cloned()
@@ -272,8 +264,8 @@ impl Admission {
         let (mut others, refused) = (cluster.clone(), &is_refused);
         // A Node keeps the claim that is not refused.
         for (name, node) in &cluster.nodes {
-            let loses_mac = refused(&Self::mac_refusal(name));
-            let loses_prefixes = refused(&Self::pod_cidr_refusal(name));
+            let loses_mac = refused(&mac_refusal(name, node));
+            let loses_prefixes = refused(&pod_cidr_refusal(name, node));
             if loses_mac || loses_prefixes {
                 let mut node = Node::clone(node);
                 node.vtep.take_if(|_| loses_mac);
@@ -364,8 +356,8 @@ impl Cluster {
     /// podCIDR.
     pub fn refused_nodes(&self) -> impl Iterator<Item = String> {
         self.nodes.iter().flat_map(|(name, it)| {
-            let mac = it.has_copied_mac.then(|| Admission::mac_refusal(name));
-            let prefix = (it.has_copied_prefix).then(|| Admission::pod_cidr_refusal(name));
+            let mac = it.has_copied_mac.then(|| mac_refusal(name, it));
+            let prefix = (it.has_copied_prefix).then(|| pod_cidr_refusal(name, it));
             mac.into_iter().chain(prefix)
         })
     }

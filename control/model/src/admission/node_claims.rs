@@ -18,6 +18,21 @@ pub(super) fn is_held_entry(entry: &str) -> bool {
     entry.starts_with("MAC ") || entry.starts_with("CIDR ")
 }
 
+/// Returns the entry of a claim list that refuses a Node's VTEP MACs. Like the next one, it names the
+/// claim, so that a stale list does not refuse the Node's next claim.
+pub(super) fn mac_refusal(name: &str, node: &Node) -> String {
+    let macs = node
+        .vtep
+        .as_ref()
+        .map(|it| [it.mac, it.mac6].map(format_mac));
+    format!("Node {name} MAC {}", macs.unwrap_or_default().join(","))
+}
+
+pub(super) fn pod_cidr_refusal(name: &str, node: &Node) -> String {
+    let prefixes: Vec<_> = node.prefixes.iter().map(ToString::to_string).collect();
+    format!("Node {name} {}", prefixes.join(","))
+}
+
 /// Sets [`Node::has_copied_mac`] and [`Node::has_copied_prefix`] in successive snapshots of the
 /// Nodes.
 #[derive(Debug, Default)]
@@ -189,7 +204,11 @@ mod tests {
             let node = std::sync::Arc::make_mut(cluster.nodes.get_mut(name).expect("a Node"));
             node.prefixes = vec!["10.0.2.0/24".parse().expect("a prefix")];
         }
-        let refused = ["Node old podCIDR", "Node young"].map(str::to_owned);
+        let refused = [
+            "Node old 10.0.2.0/24",
+            "Node young MAC 02:00:00:00:00:01,02:00:00:00:00:01",
+        ]
+        .map(str::to_owned);
         admission.follow(&cluster, &refused.clone().into());
         admission.apply(&mut cluster);
         assert!(cluster.refused_nodes().eq(refused));

@@ -184,7 +184,7 @@ impl Planner {
             cluster.is_some_and(|it| annotated.update(&it.pods, |pod| is_annotated(config, pod)));
         let has_same_nodes = before.is_some_and(|before| {
             before.nodes() == inputs.nodes()
-                && before.has_guessed_holder() == inputs.has_guessed_holder()
+                && before.awaits_votes() == inputs.awaits_votes()
                 && before.gossip == inputs.gossip
                 && before.underlay == inputs.underlay
                 && before.machine == inputs.machine

@@ -19,9 +19,9 @@ use crate::state::ClusterState;
 /// The number of nodes that refuse a claim. One that has seen the order outranks all guesses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Votes {
-    /// The nodes that saw the claim come second, or have learned that from one that did.
+    /// The nodes that had the other claim first, or have learned the order from one that did.
     pub seen: usize,
-    /// The nodes that found both claims at their start.
+    /// The nodes that found both claims at their first start.
     pub guessed: usize,
 }
 
@@ -30,17 +30,34 @@ pub type RefusalVotes = BTreeMap<u64, Votes>;
 
 /// The number of refusals on which a node votes. They fill 15 of a gossip record's 256 parts.
 const MAX_VOTES: usize = 500;
-/// Starts the file's entry for a refusal that is no guess.
-const SEEN: &str = "seen ";
+
+/// The evidence for a refusal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Basis {
+    /// Age and names alone.
+    Guess,
+    /// This node's history, which may have gaps. It outranks the peers' guesses, and then is `Seen`.
+    History,
+    Seen,
+}
+
+impl Basis {
+    /// Returns the file's entry for a refusal.
+    fn entry(self, refusal: &str) -> String {
+        match self {
+            Self::Guess => format!("guessed {refusal}"),
+            Self::History => refusal.to_owned(),
+            Self::Seen => format!("seen {refusal}"),
+        }
+    }
+}
 
 /// An [`Admission`] whose decisions outlive a reboot.
 pub(super) struct ManifestAdmission {
     admission: Admission,
     /// Whether the first objects have been read.
     has_started: bool,
-    /// The refusals that are no guesses.
-    seen: BTreeSet<String>,
-    /// This node's last votes. It shares a guess only after it has counted the peers' votes.
+    /// This node's last votes. It casts a new one only after it has counted those of its peers.
     votes: RefusalVotes,
     file: RefusalFile,
 }
@@ -49,70 +66,97 @@ impl ManifestAdmission {
     /// Call this before the manifests are cached.
     pub(super) fn new(node: String, directory: &ManifestDirectory) -> Self {
         let has_run = directory.cache.as_ref().is_some_and(|it| it.exists());
-        let file = directory.refusals.clone().map(RefusalFile::open);
-        let file = file.unwrap_or_default();
-        let seen = file.claims().iter().filter_map(|it| it.strip_prefix(SEEN));
         let mut admission = Admission::default();
         admission.set_new_node((!has_run).then_some(node));
+        let file = directory.refusals.clone();
         Self {
             admission,
             has_started: false,
-            seen: seen.map(str::to_owned).collect(),
             votes: RefusalVotes::new(),
-            file,
+            file: file.map(RefusalFile::open).unwrap_or_default(),
         }
+    }
+
+    /// Returns whether this node's votes already contain all that those of the `peers` show.
+    pub(super) fn agrees_with(&self, peers: &RefusalVotes) -> bool {
+        peers.iter().all(|(digest, theirs)| {
+            let own = self.votes.get(digest);
+            own.is_some_and(|own| own.seen > 0 || theirs.seen == 0)
+        })
     }
 
     /// Admits the objects of `state`. `peers` is `None` until gossip has the peers' records.
     pub(super) fn apply(&mut self, state: &mut ClusterState, peers: Option<&RefusalVotes>) {
         let cluster = Arc::make_mut(&mut state.cluster);
-        let written = cluster.clone();
-        if !mem::replace(&mut self.has_started, true) {
+        let unadmitted = cluster.clone();
+        let is_start = !mem::replace(&mut self.has_started, true);
+        if is_start {
             self.admission.follow(cluster, self.file.claims());
         }
         self.admission.apply(cluster);
-        if let Some(peers) = peers {
-            let own: BTreeSet<_> = refusals(cluster).map(|it| digest(&it)).collect();
-            if !peers.keys().all(|it| own.contains(it)) {
-                *cluster = written;
-                self.decide_by_votes(cluster, peers);
-            }
+        let own = refusals(cluster).map(|it| (digest(&it), self.basis(&it, is_start)));
+        let own: BTreeMap<_, _> = own.collect();
+        if let Some(peers) = peers.filter(|it| !it.keys().all(|it| own.contains_key(it))) {
+            *cluster = unadmitted;
+            self.decide_by_votes(cluster, &own, peers);
         }
-        let refused: Vec<_> = refusals(cluster).collect();
-        let is_seen = |entry: &&String| {
-            let votes = peers.map(|it| it.get(&digest(entry)));
-            let is_new = !self.file.claims().contains(*entry);
-            self.seen.contains(*entry)
-                || votes.is_some_and(|it| it.map_or(is_new, |it| it.seen > 0))
-        };
-        self.seen = refused.iter().filter(is_seen).cloned().collect();
-        let votes = refused.iter().filter_map(|entry| {
-            let seen = usize::from(self.seen.contains(entry));
-            let guessed = 1 - seen;
-            (seen > 0 || peers.is_some()).then(|| (digest(entry), Votes { seen, guessed }))
-        });
-        self.votes = votes.take(MAX_VOTES).collect();
-        state.has_guessed_holder =
-            peers.is_none() && cluster.refused_nodes().any(|it| !self.seen.contains(&it));
-        state.votes.clone_from(&self.votes);
 
-        let seen = self.seen.iter().map(|it| format!("{SEEN}{it}"));
-        let entries = seen.chain(refused).chain(self.admission.held_by_nodes());
-        self.file.replace(entries.collect());
+        let mut entries: BTreeSet<_> = self.admission.held_by_nodes().collect();
+        self.votes.clear();
+        for refusal in refusals(cluster) {
+            let digest = digest(&refusal);
+            let basis = match (own.get(&digest), peers.map(|it| it.get(&digest))) {
+                (_, Some(Some(Votes { seen: 1.., .. }))) | (Some(Basis::History), Some(_)) => {
+                    Basis::Seen
+                }
+                (own, _) => own.copied().unwrap_or(Basis::Guess),
+            };
+            if (basis == Basis::Seen || peers.is_some()) && self.votes.len() < MAX_VOTES {
+                let seen = usize::from(basis == Basis::Seen);
+                let guessed = 1 - seen;
+                self.votes.insert(digest, Votes { seen, guessed });
+            }
+            entries.extend([basis.entry(&refusal), refusal]);
+        }
+        self.file.replace(entries);
+        let has_no_vote = |refusal: String| !self.votes.contains_key(&digest(&refusal));
+        state.awaits_votes = peers.is_none() && cluster.refused_nodes().any(has_no_vote);
+        state.votes.clone_from(&self.votes);
+    }
+
+    fn basis(&self, refusal: &str, is_start: bool) -> Basis {
+        let recorded = self.file.claims();
+        if recorded.contains(&Basis::Seen.entry(refusal)) {
+            Basis::Seen
+        } else if recorded.contains(&Basis::Guess.entry(refusal)) || is_start && recorded.is_empty()
+        {
+            Basis::Guess
+        } else {
+            Basis::History
+        }
     }
 
     /// Admits the objects again, those with the fewest votes first.
-    fn decide_by_votes(&mut self, cluster: &mut Cluster, peers: &RefusalVotes) {
+    fn decide_by_votes(
+        &mut self,
+        cluster: &mut Cluster,
+        own: &BTreeMap<u64, Basis>,
+        peers: &RefusalVotes,
+    ) {
         let mut all = peers.clone();
-        for (digest, own) in &self.votes {
+        for (digest, cast) in &self.votes {
             let votes = all.entry(*digest).or_default();
-            votes.seen += own.seen;
-            votes.guessed += own.guessed;
+            votes.seen += cast.seen;
+            votes.guessed += cast.guessed;
+        }
+        for (digest, _) in own.iter().filter(|(_, it)| **it == Basis::History) {
+            all.entry(*digest).or_default().guessed = usize::MAX;
         }
         // All nodes must break a tie in the same way.
         self.admission.set_new_node(None);
+        // Each call admits the objects below one level. They then outrank those that follow.
         for level in all.values().collect::<BTreeSet<_>>() {
-            let must_wait = |entry: &str| all.get(&digest(entry)) >= Some(level);
+            let must_wait = |entry: &str| all.get(&digest(entry)).is_some_and(|it| it >= level);
             self.admission.prefer_others(cluster, must_wait);
         }
         self.admission.apply(cluster);

@@ -105,6 +105,20 @@ fn one_witness_outranks_new_nodes_that_have_shared_their_guesses() {
 }
 
 #[test]
+fn a_holder_outranks_the_guesses_of_nodes_that_got_the_copy_first() {
+    for is_running in [true, false] {
+        let mut agents =
+            [("c", BOTH), ("d", BOTH), ("b", &["b"])].map(|it| Agent::start(it.0, it.1));
+        assert_eq!(gossip(&mut agents), ["aab"; 3]);
+        agents[2].nodes = BOTH;
+        if !is_running {
+            agents[2].restart(BOTH);
+        }
+        assert_eq!(gossip(&mut agents), ["aab", "bbb", "bbb"]);
+    }
+}
+
+#[test]
 fn a_reinstalled_holder_gets_its_pod_cidr_back() {
     let mut agents = [Agent::witness("a", &["b"]), Agent::start("b", BOTH)];
     assert_eq!(agents[1].holder(), "a");
@@ -124,12 +138,12 @@ fn a_holder_that_was_replaced_while_it_was_down_assigns_nothing() {
     let mut agents = [Agent::start("a", &["a"]), Agent::witness("b", &["b"])];
     for _ in 0..2 {
         agents[0].restart(BOTH);
-        assert!(agents[0].state.has_guessed_holder);
+        assert!(agents[0].state.awaits_votes);
     }
     agents[1].restart(BOTH);
-    assert!(!agents[1].state.has_guessed_holder);
+    assert!(!agents[1].state.awaits_votes);
     assert_eq!(gossip(&mut agents), ["bb"; 3]);
-    assert!(!agents[0].state.has_guessed_holder);
+    assert!(!agents[0].state.awaits_votes);
 }
 
 #[test]
@@ -149,5 +163,5 @@ fn a_seen_refusal_has_a_fixed_format() {
     let agent = Agent::witness("c", &["b"]);
     let file = fs::read_to_string(agent.directory.path().join("refused"));
     assert_eq!(file.expect("written"), fixture);
-    assert!(agent.state.votes.keys().eq([&0x76c0_d45d_87bd_57c3]));
+    assert!(agent.state.votes.keys().eq([&0x1d85_06e3_59cf_5002]));
 }
