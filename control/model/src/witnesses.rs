@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crate::cluster::Cluster;
 use crate::node::Node;
@@ -36,7 +37,31 @@ pub fn has_unlisted_refusals(witnessed: &BTreeSet<String>, namespace: &str) -> b
     witnessed.contains(MARK) || witnessed.contains(&format!("{namespace}{MARK}"))
 }
 
+/// Lets namespaces take turns, so that none can displace the others' items from a limited list.
+fn in_turns<T>(items: impl Iterator<Item = (Arc<str>, T)>) -> impl Iterator<Item = (Arc<str>, T)> {
+    let mut turns = BTreeMap::<_, usize>::new();
+    let mut all = Vec::new();
+    for item in items {
+        let turn = turns.entry(item.0.clone()).or_default();
+        all.push((*turn, item));
+        *turn += 1;
+    }
+    all.sort_by_key(|(turn, _)| *turn);
+    all.into_iter().map(|(_, item)| item)
+}
+
 impl Cluster {
+    fn refusals_by_namespace(&self) -> impl Iterator<Item = (Arc<str>, String)> {
+        let problems = self.refused_policies().chain(self.refused_services());
+        problems.map(|it| (it.object.name.namespace.clone(), it.object.to_string()))
+    }
+
+    /// Returns the kind and name of each object that [`Admission`](crate::Admission) has rejected.
+    /// Namespaces take turns.
+    pub fn refused_objects(&self) -> impl Iterator<Item = String> {
+        in_turns(self.refusals_by_namespace()).map(|(_, refusal)| refusal)
+    }
+
     fn witnesses(&self) -> Vec<(&String, &Node)> {
         let mut all: Vec<_> = (self.nodes.iter())
             .filter(|(_, it)| it.has_ready_agent() && it.ready != Some(false))
@@ -62,26 +87,16 @@ impl Cluster {
         }
         // A namespace's addresses come first, because only they are contested across namespaces.
         let addresses = (addresses.iter())
-            .map(|(name, ip)| (name.namespace.clone(), address_refusal(name, *ip), true));
-        let objects = self.refused_policies().chain(self.refused_services());
-        let objects = objects.map(|it| it.object);
-        let objects = objects.map(|it| (it.name.namespace.clone(), it.to_string(), false));
-        // Namespaces take turns, so that none can displace the refusals of the others.
-        let mut turns = BTreeMap::<_, usize>::new();
-        let mut all = Vec::new();
-        for (namespace, refusal, is_address) in addresses.chain(objects) {
-            let turn = turns.entry(namespace.clone()).or_default();
-            all.push((*turn, refusal, is_address.then_some(namespace)));
-            *turn += 1;
-        }
-        all.sort_by_key(|(turn, ..)| *turn);
+            .map(|(name, ip)| (name.namespace.clone(), (address_refusal(name, *ip), true)));
+        let objects =
+            (self.refusals_by_namespace()).map(|(namespace, it)| (namespace, (it, false)));
         let of_nodes = keys.iter().cloned().chain(self.refused_nodes());
         let mut listed: BTreeSet<_> = of_nodes.take(MAX_REFUSALS).collect();
         let mut marks = BTreeSet::new();
-        for (_, refusal, namespace) in all {
+        for (namespace, (refusal, is_address)) in in_turns(addresses.chain(objects)) {
             if listed.len() < MAX_REFUSALS {
                 listed.insert(refusal);
-            } else if let Some(namespace) = namespace {
+            } else if is_address {
                 marks.insert(format!("{namespace}{MARK}"));
             }
         }

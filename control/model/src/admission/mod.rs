@@ -346,12 +346,6 @@ const FIX: &str = "make it smaller, or remove other objects from its namespace; 
     lists the limits";
 
 impl Cluster {
-    /// Returns the kind and name of each object that [`Admission`] has rejected.
-    pub fn refused_objects(&self) -> impl Iterator<Item = String> {
-        let problems = self.refused_policies().chain(self.refused_services());
-        problems.map(|it| it.object.to_string())
-    }
-
     /// Returns an entry for each Node that has another's VTEP MAC, and for each that has another's
     /// podCIDR.
     pub fn refused_nodes(&self) -> impl Iterator<Item = String> {

@@ -321,6 +321,18 @@ fn a_service_is_refused_while_it_has_too_many_endpoints() {
     }
 }
 
+/// Agents with manifests vote on the first 500.
+#[test]
+fn namespaces_take_turns_among_the_refused_objects() {
+    let mut cluster = Cluster::default();
+    for (namespace, object) in [("a", "1"), ("a", "2"), ("a", "3"), ("b", "1")] {
+        (cluster.policies).insert(name(namespace, object), policy(0, 1_001));
+    }
+    let expected = ["a/1", "b/1", "a/2", "a/3"].map(|it| format!("NetworkPolicy {it}"));
+    let refused: Vec<_> = admitted(&cluster).refused_objects().collect();
+    assert_eq!(refused, expected);
+}
+
 #[test]
 fn a_namespace_cannot_crowd_out_the_refusals_of_another() {
     let vtep = r#"{"addresses":["192.0.2.1"],"vni":1,"port":8472,"mac":"02:00:00:00:00:01"}"#;

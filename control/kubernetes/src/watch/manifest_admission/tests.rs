@@ -100,7 +100,9 @@ fn one_witness_outranks_new_nodes_that_have_shared_their_guesses() {
     let mut agents = vec![Agent::start("c", BOTH), Agent::start("d", BOTH)];
     assert_eq!(gossip(&mut agents), ["aa"; 3]);
     agents.push(Agent::witness("e", &["b"]));
-    agents.iter_mut().for_each(|it| it.restart(BOTH));
+    for agent in &mut agents {
+        agent.restart(BOTH);
+    }
     assert_eq!(gossip(&mut agents), ["bbb"; 3]);
 }
 
