@@ -2,7 +2,7 @@
 //! routes and flows. The kernel runs and times the real programs with `BPF_PROG_TEST_RUN`. The time
 //! excludes the kernel's processing after a program returns.
 
-#[allow(dead_code, reason = "hooks need no pipeline")]
+#[allow(dead_code, reason = "the eBPF programs need no pipeline")]
 mod lane;
 
 use std::net::{IpAddr, SocketAddr};

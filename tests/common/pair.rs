@@ -123,9 +123,9 @@ impl NodePair {
         all
     }
 
-    /// Returns the packets that the first node's fast path has forwarded from a port. They are the
-    /// first field of the BPF map `port_counters` (`router/bpf/monitor/counters.h`).
-    fn fast_path_rx_packets(&self, port: u32) -> u64 {
+    /// Returns the packets that the first node's fast path has forwarded from an interface. They
+    /// are the first field of the BPF map `link_counters` (`router/bpf/monitor/counters.h`).
+    fn fast_path_rx_packets(&self, interface_id: u32) -> u64 {
         let attachments = self.attachments(0).into_iter();
         let program = attachments
             .filter_map(|(_, id)| bpftool(&["prog", "show", "id", &id]))
@@ -135,10 +135,10 @@ impl NodePair {
         let map = maps
             .map(ToString::to_string)
             .find(|id| {
-                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "port_counters")
+                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "link_counters")
             })
             .expect("the map");
-        let [a, b, c, d] = port.to_le_bytes().map(|byte| byte.to_string());
+        let [a, b, c, d] = interface_id.to_le_bytes().map(|byte| byte.to_string());
         let found = bpftool(&["map", "lookup", "id", &map, "key", &a, &b, &c, &d]);
         let found = found.expect("its count");
         let per_cpu = found["values"].as_array().expect("values").iter();

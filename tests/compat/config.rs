@@ -36,7 +36,7 @@ fn the_changelogs_command_converts_the_kustomizations_file() {
     daemon_set(&config);
     let key_file = "/etc/viaduct-gossip/authority.key".into();
     let trust = config.gossip.expect("[gossip]").trust;
-    assert_eq!(trust, GossipTrust::SharedAuthority { key_file });
+    assert_eq!(trust, GossipTrust::SharedCa { key_file });
     assert_eq!(convert(&new), new);
 }
 
@@ -158,7 +158,7 @@ fn every_key(example: &str) {
     );
     let gossip = config.gossip.expect("[gossip]");
     assert_eq!((&*gossip.cluster, gossip.peers.len()), ("production", 2));
-    assert!(matches!(gossip.trust, GossipTrust::Authority { .. }));
+    assert!(matches!(gossip.trust, GossipTrust::Ca { .. }));
     assert_eq!(gossip.detection.suspicion, Some(Duration::from_secs(4)));
     assert_eq!(config.routes[0].node.as_deref(), Some("node-b"));
     let rate = config.pods[0].egress.expect("a rate");
@@ -191,7 +191,7 @@ fn every_key(example: &str) {
         ],
     );
     let gossip = config.gossip.expect("[gossip]");
-    assert!(matches!(gossip.trust, GossipTrust::SharedAuthority { .. }));
+    assert!(matches!(gossip.trust, GossipTrust::SharedCa { .. }));
     assert_eq!(config.routes[0].vtep_mac.to_string(), "02:00:00:00:00:02");
     let identity = config.pods[0].identity.as_ref().expect("labels");
     assert_eq!(
@@ -210,7 +210,7 @@ fn demo_node(config: &Config, n: u8, letter: char) {
     assert_eq!((&*gossip.cluster, gossip.port), ("demo", 7950));
     let peer = format!("192.0.2.{}", if n == 1 { 2 } else { 1 });
     assert_eq!(gossip.peers, [(peer, 7950)]);
-    assert_eq!(gossip.trust, GossipTrust::FirstSight);
+    assert_eq!(gossip.trust, GossipTrust::Tofu);
     let files = [&gossip.key_file, &gossip.state].map(|it| it.display());
     assert_eq!(
         list(&files),

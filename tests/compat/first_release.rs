@@ -126,7 +126,7 @@ fn stored_records_load_completely_and_are_verified() {
             state: state.clone(),
             peers: Vec::new(),
             detection: SwimTimings::default(),
-            trust: TrustPolicy::Authority(authority),
+            trust: TrustPolicy::Ca(authority),
             certificate: None,
             announcement: None,
             pods: None,
@@ -190,10 +190,10 @@ fn routes_to_an_old_node_stay_until_it_is_upgraded() {
     assert_eq!(host.run(&format!("sysctl -n {forwarding}")).trim(), "0");
 }
 
-/// Returns a port's RX and TX packet counts, each summed over all datapaths.
-fn total(agent: &TestAgent, port: &str) -> [u64; 2] {
-    let port = row(&agent.query("ports"), "interfaces", "name", port);
-    ["rx_packets", "tx_packets"].map(|it| port["total"][it].as_u64().expect(it))
+/// Returns an interface's RX and TX packet counts, each summed over all datapaths.
+fn total(agent: &TestAgent, interface: &str) -> [u64; 2] {
+    let interface = row(&agent.query("ports"), "interfaces", "name", interface);
+    ["rx_packets", "tx_packets"].map(|it| interface["total"][it].as_u64().expect(it))
 }
 
 #[test]
@@ -213,19 +213,19 @@ fn old_configuration_forms_cluster_and_totals_count_every_packet() {
         web.namespace.ping(&far.v4(), 1, 56) == 1
     });
     // The fast path forwards the pod's pings, and the kernel those of the host.
-    for (from, to, ports) in [
+    for (from, to, interfaces) in [
         (&web.namespace, far.v4(), &["veth-web", "underlay"][..]),
         (&nodes[0].namespace, web.v4(), &["veth-web"][..]),
         (&nodes[0].namespace, far.v4(), &["underlay"][..]),
     ] {
         from.await_ping(&to);
-        let before: Vec<_> = ports.iter().map(|it| total(&a, it)).collect();
+        let before: Vec<_> = interfaces.iter().map(|it| total(&a, it)).collect();
         assert_eq!(from.ping(&to, 40, 56), 40);
-        for (port, before) in ports.iter().zip(before) {
-            let after = total(&a, port);
+        for (interface, before) in interfaces.iter().zip(before) {
+            let after = total(&a, interface);
             let grown = [after[0] - before[0], after[1] - before[1]];
             let once = grown.iter().all(|it| (40..80).contains(it));
-            assert!(once, "{port}, pings to {to}: {grown:?}");
+            assert!(once, "{interface}, pings to {to}: {grown:?}");
         }
     }
 }

@@ -113,7 +113,7 @@ fn assert_swim_understood(release: &Release, keys: KeyRing, member: &Member) {
         cluster: CLUSTER.to_owned(),
         member: member.clone(),
         detection: SwimTimings::default(),
-        trust: TrustPolicy::FirstSight,
+        trust: TrustPolicy::Tofu,
         certificate: None,
         keys,
         verified: None,

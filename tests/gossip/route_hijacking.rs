@@ -99,7 +99,7 @@ fn the_liar() {
         state: text("state").into(),
         peers: vec![("192.0.2.1".to_owned(), 7950)],
         detection: SwimTimings::default(),
-        trust: TrustPolicy::FirstSight,
+        trust: TrustPolicy::Tofu,
         certificate: certificate.map(|text| Certificate::from_text(text).expect("a certificate")),
         pods: None,
         announcement: Some(false_announcement(
@@ -130,7 +130,7 @@ struct LyingNodeRig {
 
 /// How the other nodes come to trust the lying node's key.
 enum LiarTrust {
-    FirstSight,
+    Tofu,
     Certified,
 }
 
@@ -164,7 +164,7 @@ impl LyingNodeRig {
         };
         let table = match trust {
             // Members may have addresses of both families.
-            LiarTrust::FirstSight => bed.gossip_with_trust(
+            LiarTrust::Tofu => bed.gossip_with_trust(
                 1,
                 "trust = \"tofu\"\nallowed_addresses = [\"fd00:99::/64\"]",
             ),
@@ -206,7 +206,7 @@ impl LyingNodeRig {
         // Trust on first use accepts a member's claim age, up to a day, so in that mode the liar
         // gives the true time.
         let (certificate, since) = match trust {
-            LiarTrust::FirstSight => (None, unix_seconds()),
+            LiarTrust::Tofu => (None, unix_seconds()),
             LiarTrust::Certified => (Some(certificate(3, &signee)), 0),
         };
         let certificate = certificate.as_deref();
@@ -365,7 +365,7 @@ fn check_false_claims(trust: &LiarTrust, claims: &[(&str, &str)]) {
 #[test]
 fn trusted_node_cannot_take_over_older_claims() {
     check_false_claims(
-        &LiarTrust::FirstSight,
+        &LiarTrust::Tofu,
         &[
             ("192.0.2.2", "it is not verified as the node's"),
             ("fd00:99::2", "-2's address"),

@@ -192,8 +192,8 @@ enum Command {
         config: PathBuf,
     },
     /// Create the gossip CA and sign node certificates
-    #[command(subcommand, name = "ca")]
-    Authority(authority::AuthorityCommand),
+    #[command(subcommand)]
+    Ca(authority::AuthorityCommand),
     /// Add, remove or list pod interfaces on a running agent
     #[command(subcommand)]
     Pod(PodCommand),
@@ -348,7 +348,7 @@ impl Command {
             Self::Key(command) => command.run(),
             Self::Encryption(command) => command.run(),
             Self::Identity { config } => authority::identity(&config),
-            Self::Authority(command) => command.run(),
+            Self::Ca(command) => command.run(),
             Self::Pod(command) => command.run(),
             Self::Route(command) => command.run(),
             Self::Pktgen(args) => args.run(),

@@ -5,10 +5,10 @@ use viaduct_api::interfaces::{Hook, Interface, InterfaceState, Interfaces, Memif
 use super::table::{Cell, cell, fixes_text, lines, optional, table};
 
 /// Returns the table cell for a pod's Kubernetes name. The cell has no value if that name equals
-/// `port`, the name under which the pod's interface is listed. Under Kubernetes, the two names are
+/// `name`, under which the pod's interface is listed. Under Kubernetes, the two names are
 /// usually equal.
-pub(super) fn pod_cell(pod: Option<&str>, port: &str) -> Cell {
-    optional(pod.filter(|pod| *pod != port))
+pub(super) fn pod_cell(pod: Option<&str>, name: &str) -> Cell {
+    optional(pod.filter(|pod| *pod != name))
 }
 
 /// Returns an interface's state. JSON calls every pod under a policy `kernel`, even if workers
@@ -54,7 +54,7 @@ fn memif_text(reply: &Interfaces) -> String {
 }
 
 pub(crate) fn interfaces_text(reply: &Interfaces) -> String {
-    let ports = table(
+    let interfaces = table(
         &reply.interfaces,
         &[
             ("NAME", |it| cell(&it.name)),
@@ -72,7 +72,7 @@ pub(crate) fn interfaces_text(reply: &Interfaces) -> String {
             ("REASON", |it| optional(it.reason.as_ref())),
         ],
     );
-    ports
+    interfaces
         + &memif_text(reply)
         + &fixes_text(reply.interfaces.iter().filter_map(|it| it.fix.as_deref()))
 }

@@ -46,18 +46,18 @@ pub struct GossipConfig {
 pub enum GossipTrust {
     /// Trust on first use: the first public key that is seen for a node name is accepted. This is
     /// the least secure mode.
-    FirstSight,
+    Tofu,
     /// Every node's key is listed in [`GossipConfig::nodes`].
     Configured,
     /// Every node needs a certificate that the cluster's CA has signed.
-    Authority {
+    Ca {
         /// The CA's Ed25519 public key.
         key: [u8; 32],
         /// The absolute path of this node's certificate.
         certificate: PathBuf,
     },
     /// Every node has the CA's private key, and signs its own certificate.
-    SharedAuthority {
+    SharedCa {
         /// The absolute path of the CA's private key.
         key_file: PathBuf,
     },

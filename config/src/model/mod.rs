@@ -76,7 +76,7 @@ pub struct Config {
     pub services: bool,
     /// `kubernetes.socket_lb`: whether Services use socket load balancing instead of
     /// per-packet DNAT.
-    pub services_at_connect: bool,
+    pub socket_lb: bool,
     /// `kubernetes.socket_lb_host_only`: whether socket load balancing is limited to the host's
     /// network namespace.
     pub socket_lb_host_only: bool,

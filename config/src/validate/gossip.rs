@@ -26,9 +26,9 @@ const DEFAULT_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum TrustKeyword {
     #[default]
-    FirstSight,
+    Tofu,
     Configured,
-    Authority,
+    Ca,
 }
 
 pub(super) fn gossip(
@@ -80,9 +80,9 @@ fn trust(
     problems: &mut ErrorCollector<'_>,
 ) -> GossipTrust {
     let words = [
-        ("ca", TrustKeyword::Authority),
+        ("ca", TrustKeyword::Ca),
         ("configured", TrustKeyword::Configured),
-        ("tofu", TrustKeyword::FirstSight),
+        ("tofu", TrustKeyword::Tofu),
     ];
     if raw.trust.is_none() {
         // There is no default, so that the weakest mode is always an explicit choice.
@@ -91,7 +91,7 @@ fn trust(
         report_missing(at, example, problems);
     }
     let word = choice(raw.trust.as_ref(), "trust", &words, problems);
-    if word != TrustKeyword::Authority {
+    if word != TrustKeyword::Ca {
         let needless = [&raw.ca_public_key, &raw.ca_key_file, &raw.certificate];
         for text in needless.into_iter().flatten() {
             let message = "this is for trust = \"ca\" only; remove it, or change `trust`";
@@ -99,26 +99,26 @@ fn trust(
         }
     }
     match word {
-        TrustKeyword::FirstSight => GossipTrust::FirstSight,
+        TrustKeyword::Tofu => GossipTrust::Tofu,
         TrustKeyword::Configured => GossipTrust::Configured,
-        TrustKeyword::Authority if raw.ca_key_file.is_some() => {
+        TrustKeyword::Ca if raw.ca_key_file.is_some() => {
             for text in [&raw.ca_public_key, &raw.certificate].into_iter().flatten() {
                 let message = "a node with `ca_key_file` signs its own certificate; remove this, or \
                      `ca_key_file`";
                 problems.report(&text.span(), message.to_owned());
             }
-            GossipTrust::SharedAuthority {
+            GossipTrust::SharedCa {
                 key_file: absolute_path(raw.ca_key_file.as_ref(), PathBuf::from("/"), problems),
             }
         }
-        TrustKeyword::Authority => {
+        TrustKeyword::Ca => {
             if raw.ca_public_key.is_none() {
                 let example = "ca_public_key = \"<64 hexadecimal digits>\" (or ca_key_file = \"<file>\", so \
                      each node signs its own certificate)";
                 report_missing(at, example, problems);
             }
             let usual = state.join(format!("{node}.cert"));
-            GossipTrust::Authority {
+            GossipTrust::Ca {
                 key: parse_public_key(raw.ca_public_key.as_ref(), problems).unwrap_or_default(),
                 certificate: absolute_path(raw.certificate.as_ref(), usual, problems),
             }

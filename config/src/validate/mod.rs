@@ -89,10 +89,9 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         problems,
     );
     // The kernel fallback handles only the default network.
-    let (services, services_at_connect) =
-        kubernetes::services(table, kernel_fallback.enabled, problems);
-    let socket_lb_host_only = kubernetes::host_only(table, services_at_connect, problems);
-    let balancing = kubernetes::balancing(table, services_at_connect, problems);
+    let (services, socket_lb) = kubernetes::services(table, kernel_fallback.enabled, problems);
+    let socket_lb_host_only = kubernetes::host_only(table, socket_lb, problems);
+    let balancing = kubernetes::balancing(table, socket_lb, problems);
     let vnis = networks.iter().map(|checked| checked.network.vni);
     let forwarding = kubernetes::forwarding(table, services, vnis, problems);
     let has_fast_path = ebpf.fast_path;
@@ -126,7 +125,7 @@ fn base_tables(root: &Root, file: &Path, problems: &mut ErrorCollector<'_>) -> C
         gossip,
         kubernetes,
         services,
-        services_at_connect,
+        socket_lb,
         socket_lb_host_only,
         balancing,
         forwarding,

@@ -1,5 +1,5 @@
-//! The reply to `ports`: the state and traffic counters of the underlay interface and of each pod
-//! interface. "Received" and "sent" are from the node's point of view.
+//! The reply to `viaduct interfaces`: the state and traffic counters of the underlay interface and
+//! of each pod interface. "Received" and "sent" are from the node's point of view.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-/// The reply to `ports`.
+/// The reply to `viaduct interfaces`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Interfaces {

@@ -13,15 +13,15 @@ use crate::record::{NodeRecord, RecordContent};
 pub enum TrustPolicy {
     /// Trust on first use: each node name is bound to the first signing key that is seen with that
     /// name.
-    FirstSight,
+    Tofu,
     /// The configuration lists the key of each node. Unlisted nodes are rejected.
     Configured(BTreeMap<String, PublicKey>),
     /// The first datagram-sized part of each node's record must contain a certificate from the CA
     /// with this public key.
-    Authority(PublicKey),
-    /// Like `Authority`, but every node has the CA key. A newer certificate therefore proves
+    Ca(PublicKey),
+    /// Like `Ca`, but every node has the CA key. A newer certificate therefore proves
     /// nothing, and a name stays bound to its key while that node is alive.
-    SharedAuthority(PublicKey),
+    SharedCa(PublicKey),
 }
 
 /// The addresses at which nodes may gossip, by node name. An unlisted node may use any address.
@@ -93,7 +93,7 @@ impl TrustPolicy {
         let forgotten = |record: &NodeRecord| record.content == RecordContent::Forgotten;
         let forgets = forgotten(record);
         match self {
-            Self::FirstSight => {
+            Self::Tofu => {
                 let released = |stored: &NodeRecord| forgets || forgotten(stored);
                 match stored {
                     Some((stored, first)) if first != key && !released(stored) => {
@@ -111,7 +111,7 @@ impl TrustPolicy {
                 Some(known) if known == key => Ok(()),
                 Some(_) => Err(TrustError::OtherKey),
             },
-            Self::Authority(authority) | Self::SharedAuthority(authority) => {
+            Self::Ca(authority) | Self::SharedCa(authority) => {
                 let is_known =
                     !forgets && stored.is_some_and(|(held, its)| its == key && !forgotten(held));
                 let uncertified = |why| if is_known { TrustError::ChangedCa } else { why };
@@ -123,7 +123,7 @@ impl TrustPolicy {
                 }
                 let before = stored.and_then(|(held, _)| held.certificate.as_ref());
                 let before = before.filter(|before| before.claim.name == claim.name);
-                let before = before.filter(|_| matches!(self, Self::Authority(_)));
+                let before = before.filter(|_| matches!(self, Self::Ca(_)));
                 if before.is_some_and(|before| before.claim.issued > claim.issued) {
                     return Err(TrustError::OldCertificate);
                 }
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn an_authority_binds_name_and_key() {
-        let trust = TrustPolicy::Authority(public_key(&key(100)));
+        let trust = TrustPolicy::Ca(public_key(&key(100)));
         let admits = |record: &NodeRecord, seed| {
             trust.authorize(record, &public_key(&key(seed)), None, "test")
         };

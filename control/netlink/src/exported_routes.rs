@@ -29,7 +29,7 @@ impl Kernel {
     ///
     /// If a netlink request fails. When the kernel rejects one route, the remaining changes are
     /// still applied.
-    pub async fn expod_routes(
+    pub async fn export_routes(
         &self,
         table: Option<u32>,
         addresses: &BTreeSet<IpAddr>,

@@ -350,16 +350,16 @@ fn addresses_are_exported_to_a_dedicated_table() {
     a.run(|| async {
         let kernel = Kernel::open().unwrap();
         let some = addresses(&["192.0.2.7", "2001:db8::7"]);
-        assert_eq!(kernel.expod_routes(Some(1118), &some).await.unwrap(), 2);
-        assert_eq!(kernel.expod_routes(Some(1118), &some).await.unwrap(), 0);
+        assert_eq!(kernel.export_routes(Some(1118), &some).await.unwrap(), 2);
+        assert_eq!(kernel.export_routes(Some(1118), &some).await.unwrap(), 0);
         // Change the addresses, then move from a table ID above 255 to one below.
         let more = addresses(&["192.0.2.8", "2001:db8::7"]);
-        assert_eq!(kernel.expod_routes(Some(1118), &more).await.unwrap(), 2);
-        assert_eq!(kernel.expod_routes(Some(118), &more).await.unwrap(), 4);
+        assert_eq!(kernel.export_routes(Some(1118), &more).await.unwrap(), 2);
+        assert_eq!(kernel.export_routes(Some(118), &more).await.unwrap(), 4);
         // The exported routes do not affect forwarding.
         let ways = kernel.next_hops_to("192.0.2.8".parse().unwrap()).await;
         assert_eq!(ways.unwrap().len(), 1);
-        assert_eq!(kernel.expod_routes(None, &more).await.unwrap(), 2);
+        assert_eq!(kernel.export_routes(None, &more).await.unwrap(), 2);
     });
     // The foreign route in the table must still exist.
     a.ip("route del blackhole 192.0.2.77/32 table 1118");

@@ -83,7 +83,7 @@ DEFINE_MAP_NO_PREALLOC(remotes, BPF_MAP_TYPE_HASH, 1048576, struct prefix_key, _
 DEFINE_ARRAY(lengths_in_use, 2, struct prefix_lengths);
 
 // Indexed by ID. Unused entries are all zero.
-DEFINE_ARRAY(ports, MAX_INTERFACES, struct pod_interface);
+DEFINE_ARRAY(pod_interfaces, MAX_INTERFACES, struct pod_interface);
 DEFINE_ARRAY(next_hops, MAX_NEXT_HOPS, struct next_hop);
 // The first path of each next hop. Few next hops have more than one.
 DEFINE_ARRAY(first_paths, MAX_NEXT_HOPS, struct tunnel_path);
@@ -152,7 +152,7 @@ static __always_inline const struct fast_path_generation *current_generation(voi
 	return lookup_first(&generation);
 }
 
-// An entry of `ports` with its ID. `entry` is NULL if the lookup failed.
+// An entry of `pod_interfaces` with its ID. `entry` is NULL if the lookup failed.
 struct interface_ref {
 	__u32 id;
 	struct pod_interface *entry;
@@ -160,7 +160,7 @@ struct interface_ref {
 
 static __always_inline struct interface_ref lookup_interface(__u32 id)
 {
-	struct interface_ref ref = { .id = id, .entry = bpf_map_lookup_elem(&ports, &id) };
+	struct interface_ref ref = { .id = id, .entry = bpf_map_lookup_elem(&pod_interfaces, &id) };
 
 	return ref;
 }

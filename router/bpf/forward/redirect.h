@@ -95,7 +95,7 @@ static __always_inline bool lookup_egress(const struct packet_info *pkt, __u32 h
 
 	egress->hash = flow_hash(pkt);
 	egress->hop = bpf_map_lookup_elem(&next_hops, &hop_id);
-	egress->underlay = bpf_map_lookup_elem(&ports, &underlay_id);
+	egress->underlay = bpf_map_lookup_elem(&pod_interfaces, &underlay_id);
 	if (!egress->hop || !egress->underlay || !egress->underlay->ifindex ||
 	    (!has_7_3 && pkt->length > MAX_INNER_LEN))
 		return false;

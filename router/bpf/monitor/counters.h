@@ -28,16 +28,16 @@ struct interface_counters {
 	struct traffic_counter counters[COUNTERS_PER_INTERFACE];
 };
 
-DEFINE_PERCPU_ARRAY(port_counters, MAX_INTERFACES, struct interface_counters);
+DEFINE_PERCPU_ARRAY(link_counters, MAX_INTERFACES, struct interface_counters);
 
 static __always_inline void counter_add(__u32 interface_id, enum interface_counter counter, __u32 packets,
 					__u32 bytes)
 {
-	struct interface_counters *port = bpf_map_lookup_elem(&port_counters, &interface_id);
+	struct interface_counters *link = bpf_map_lookup_elem(&link_counters, &interface_id);
 
-	if (port) {
-		port->counters[counter].packets += packets;
-		port->counters[counter].bytes += bytes;
+	if (link) {
+		link->counters[counter].packets += packets;
+		link->counters[counter].bytes += bytes;
 	}
 }
 

@@ -173,13 +173,13 @@ __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode
 	id = bpf_map_lookup_elem(&links, &scratch->target);
 	if (id) {
 		scratch->target = *id;
-		interface = bpf_map_lookup_elem(&ports, id);
+		interface = bpf_map_lookup_elem(&pod_interfaces, id);
 		if (!interface_allows_nat_offload(interface) || !verdict_holds(scratch, interface) ||
 		    !can_deliver(skb, interface, scratch->wire_len, mode))
 			return NAT_PASS;
 		return NAT_TO_POD;
 	}
-	interface = bpf_map_lookup_elem(&ports, &underlay_id);
+	interface = bpf_map_lookup_elem(&pod_interfaces, &underlay_id);
 	if (!interface)
 		return NAT_PASS;
 	if (interface->ifindex == scratch->target)
@@ -192,7 +192,7 @@ __noinline int select_nat_action(struct __sk_buff *skb, __u32 src_id, __u32 mode
 		scratch->target = *id;
 		return NAT_TO_NODE;
 	}
-	interface = bpf_map_lookup_elem(&ports, &src_id);
+	interface = bpf_map_lookup_elem(&pod_interfaces, &src_id);
 	if (!interface)
 		return NAT_PASS;
 	route = lookup_route(DEFAULT_NETWORK, interface->vni, (void *)scratch->nat_tuple.daddr);
@@ -305,7 +305,7 @@ static __always_inline bool can_offload(__u32 in_ifindex, __u32 out_ifindex)
 	struct interface_ref src = lookup_interface_by_ifindex(in_ifindex);
 	struct interface_ref dst = lookup_interface_by_ifindex(out_ifindex);
 	__u32 underlay_id = UNDERLAY_INTERFACE;
-	struct pod_interface *underlay = bpf_map_lookup_elem(&ports, &underlay_id);
+	struct pod_interface *underlay = bpf_map_lookup_elem(&pod_interfaces, &underlay_id);
 
 	if (dst.entry && !interface_allows_nat_offload(dst.entry))
 		return false;

@@ -69,7 +69,7 @@ static __always_inline __u32 route_to_backend(const struct pod_interface *client
 	__u32 over_ipv6;
 
 	if (id) {
-		const struct pod_interface *interface = bpf_map_lookup_elem(&ports, id);
+		const struct pod_interface *interface = bpf_map_lookup_elem(&pod_interfaces, id);
 
 		if (!interface || !interface->forward_to || interface->by_veth || interface->ifindex == client->ifindex)
 			return 0;

@@ -40,7 +40,7 @@ int viaduct_tc_upcall(struct __sk_buff *skb)
 	if (!is_upcall_mac(&mac))
 		return TC_ACT_SHOT;
 	interface_id = bpf_ntohs(mac.interface_id);
-	interface = bpf_map_lookup_elem(&ports, &interface_id);
+	interface = bpf_map_lookup_elem(&pod_interfaces, &interface_id);
 	if (!interface || !interface->ifindex)
 		return to_tc_action(drop(OUTCOME_INTERFACE_GONE));
 	if (mac.flags == UPCALL_REINJECTED)

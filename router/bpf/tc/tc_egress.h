@@ -26,7 +26,7 @@ static __always_inline void count_host_packet(struct __sk_buff *skb, struct scra
 		trace_set_flow(&scratch->pkt, 0, 0);
 	else
 		trace_load_skb(skb, TRACE_FROM_HOST);
-	underlay = bpf_map_lookup_elem(&ports, &underlay_id);
+	underlay = bpf_map_lookup_elem(&pod_interfaces, &underlay_id);
 	// A packet that arrived unencapsulated, as for a NodePort, has not been counted. That holds
 	// even if its source is another node's address.
 	if (!underlay || !underlay->ifindex || skb->ingress_ifindex != underlay->ifindex)

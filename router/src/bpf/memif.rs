@@ -29,7 +29,7 @@ pub(super) const SHARED_MAPS: [&str; 19] = [
     "locals",
     "next_hops",
     "policies",
-    "ports",
+    "pod_interfaces",
     "remotes",
     "ruleset_epoch",
     "vnis",

@@ -33,7 +33,7 @@ const SHARED_MAPS: [&str; 20] = [
     "next_hops",
     "overlays",
     "policies",
-    "ports",
+    "pod_interfaces",
     "remotes",
     "ruleset_epoch",
     "scratch_space",

@@ -65,7 +65,7 @@ fn engine() -> Engine {
             renewal: 0,
         },
         detection: SwimTimings::default(),
-        trust: TrustPolicy::FirstSight,
+        trust: TrustPolicy::Tofu,
         certificate: None,
         verified: None,
         keys: ring(),
@@ -177,7 +177,7 @@ pub fn check_opened(data: &[u8]) {
         assert!(matches!(own.record.content, RecordContent::Here { .. }));
     }
     // Offer each node's part 0 first: it determines which other parts are valid.
-    let mut other = RecordStore::new(CLUSTER, TrustPolicy::FirstSight);
+    let mut other = RecordStore::new(CLUSTER, TrustPolicy::Tofu);
     for heads in [true, false] {
         for held in store.iter().filter(|h| (h.record.part == 0) == heads) {
             let offered = other.offer(&held.signed, |_| false, 0, Duration::ZERO);

@@ -85,12 +85,12 @@ mod tests {
 
     #[test]
     fn malformed_variants_are_rejected() {
-        let good: ConfigVariant = "hooks=pods.attach = \"tc\"".parse().expect("a variant");
+        let good: ConfigVariant = "tc=pods.attach = \"tc\"".parse().expect("a variant");
         assert_eq!(
             (good.name.as_str(), good.toml.as_str()),
-            ("hooks", "pods.attach = \"tc\"")
+            ("tc", "pods.attach = \"tc\"")
         );
-        for bad in ["hooks", "=a = 1", "a b=a = 1", "hooks=a = ", "hooks=[a"] {
+        for bad in ["tc", "=a = 1", "a b=a = 1", "tc=a = ", "tc=[a"] {
             assert!(bad.parse::<ConfigVariant>().is_err(), "{bad}");
         }
     }

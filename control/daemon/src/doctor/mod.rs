@@ -49,7 +49,7 @@ const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 /// The maximum number of nodes that a message lists by name. Any further nodes are only counted.
 const MAX_NAMED: usize = 5;
 
-/// This node's replies to the `status`, `ports`, `routes` and `peers` commands.
+/// This node's replies to the `status`, `interfaces`, `routes` and `peers` commands.
 pub(crate) struct NodeReports {
     pub(crate) status: Status,
     pub(crate) interfaces: Interfaces,

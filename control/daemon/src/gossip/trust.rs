@@ -19,7 +19,7 @@ use crate::util::files;
 /// If the shared CA key cannot be read.
 pub(crate) fn trust_policy(gossip: &GossipConfig) -> anyhow::Result<TrustPolicy> {
     Ok(match &gossip.trust {
-        TrustConfig::FirstSight => TrustPolicy::FirstSight,
+        TrustConfig::Tofu => TrustPolicy::Tofu,
         TrustConfig::Configured => {
             let keys = gossip.nodes.iter();
             TrustPolicy::Configured(
@@ -27,9 +27,9 @@ pub(crate) fn trust_policy(gossip: &GossipConfig) -> anyhow::Result<TrustPolicy>
                     .collect(),
             )
         }
-        TrustConfig::Authority { key, .. } => TrustPolicy::Authority(*key),
-        TrustConfig::SharedAuthority { key_file } => {
-            TrustPolicy::SharedAuthority(public_key(&load_ca_key(key_file)?))
+        TrustConfig::Ca { key, .. } => TrustPolicy::Ca(*key),
+        TrustConfig::SharedCa { key_file } => {
+            TrustPolicy::SharedCa(public_key(&load_ca_key(key_file)?))
         }
     })
 }
@@ -47,7 +47,7 @@ pub(crate) fn load_certificate(
     let name = &config.node.name;
     let key = || Ok::<_, anyhow::Error>(public_key(&load_or_create_node_key(&gossip.state, name)?));
     match &gossip.trust {
-        TrustConfig::FirstSight => Ok(None),
+        TrustConfig::Tofu => Ok(None),
         TrustConfig::Configured => {
             let mut nodes = gossip.nodes.iter();
             let known = nodes.find(|node| node.name == *name).and_then(|n| n.key);
@@ -59,7 +59,7 @@ pub(crate) fn load_certificate(
             );
             Ok(None)
         }
-        TrustConfig::Authority {
+        TrustConfig::Ca {
             key: authority,
             certificate,
         } => {
@@ -78,7 +78,7 @@ pub(crate) fn load_certificate(
             );
             Ok(Some(found))
         }
-        TrustConfig::SharedAuthority { key_file } => {
+        TrustConfig::SharedCa { key_file } => {
             self_issued_certificate(gossip, name, key()?, key_file).map(Some)
         }
     }

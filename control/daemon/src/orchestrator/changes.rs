@@ -48,7 +48,7 @@ impl Orchestrator {
                 RepeatedAdd::No => {}
                 RepeatedAdd::Identical => return Ok(DesiredState::clone(&desired)),
                 RepeatedAdd::NewInterface => {
-                    // The reconciler rebinds a port only after its removal.
+                    // The reconciler rebinds an interface only after its removal.
                     let removal = desired.without(kind, key)?;
                     let addition = removal.with_entry(entry).await?;
                     self.apply_change(removal).await?;

@@ -53,7 +53,7 @@ impl Orchestrator {
         let (Some(handle), Some(gossip)) = (&self.gossip, &config.gossip) else {
             return Ok(());
         };
-        if matches!(gossip.trust, GossipTrust::SharedAuthority { .. }) {
+        if matches!(gossip.trust, GossipTrust::SharedCa { .. }) {
             // A new shared CA key takes effect only at the next start.
             return Ok(());
         }

@@ -90,7 +90,7 @@ fn check_keys(config: &Config) -> anyhow::Result<()> {
     };
     KeyFile::read(&gossip.key_file)?;
     let own = gossip.state.join(format!("{}.key", config.node.name));
-    if let GossipTrust::SharedAuthority { key_file } = &gossip.trust {
+    if let GossipTrust::SharedCa { key_file } = &gossip.trust {
         load_ca_key(key_file)?;
         // The agent generates everything else at startup.
         if own.exists() {
@@ -99,7 +99,7 @@ fn check_keys(config: &Config) -> anyhow::Result<()> {
     } else if own.exists() {
         load_key(&own, false)?;
         load_certificate(config, gossip)?;
-    } else if gossip.trust != GossipTrust::FirstSight {
+    } else if gossip.trust != GossipTrust::Tofu {
         bail!(
             "the other nodes need this node's key, but {} is missing: `viaduct identity` creates \
              and shows it",

@@ -1,5 +1,5 @@
-//! Reports dropped packets by port and reason, from the workers, their AF_XDP sockets, the eBPF
-//! programs, conntrack and nftables.
+//! Reports dropped packets by interface and reason, from the workers, their AF_XDP sockets, the
+//! eBPF programs, conntrack and nftables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,13 +29,13 @@ pub(super) const UPCALL_FULL: (&str, &str) = (
      process its packets.",
 );
 
-/// The placeholder that `viaduct drops` shows as the port name in a row that covers several pods.
+/// The interface name of a row that covers several pods.
 pub(super) const SEVERAL: &str = "(several)";
 
-/// The placeholder that `viaduct drops` shows as the port name in a row that covers all interfaces.
+/// The interface name of a row that covers all interfaces.
 const ALL: &str = "(all)";
 
-/// The placeholder that `viaduct drops` shows as the port name for the denials of host policies.
+/// The interface name of a row with the denials of host policies.
 const HOST: &str = "(host)";
 
 /// Builds the reply to `viaduct drops`.
@@ -124,9 +124,9 @@ fn datapath_rows(view: &ReportView<'_>) -> Vec<DropRow> {
     list
 }
 
-/// Returns the packets that the qdiscs of the named port have dropped.
-pub(super) fn shaping_drops(view: &ReportView<'_>, port: &str) -> [(DropReason, u64); 2] {
-    let drops = view.agent.shaping.drops.get(port).copied();
+/// Returns the packets that the qdiscs of the named interface have dropped.
+pub(super) fn shaping_drops(view: &ReportView<'_>, interface: &str) -> [(DropReason, u64); 2] {
+    let drops = view.agent.shaping.drops.get(interface).copied();
     let drops = drops.unwrap_or_default();
     [
         (DropReason::RateFromPod, drops.from_pod),
@@ -291,15 +291,15 @@ fn policy_row(denials: &PolicyDenials<'_>) -> DropRow {
     }
 }
 
-/// The port (interface) to which a row of `viaduct drops` is attributed.
+/// The interface to which a row of `viaduct drops` is attributed.
 struct DropRowInterface<'a> {
     name: &'a str,
-    /// The Kubernetes name of the port's pod.
+    /// The Kubernetes name of the interface's pod.
     pod: Option<String>,
 }
 
 impl<'a> DropRowInterface<'a> {
-    /// Creates the port (interface) for a row of `viaduct drops`, with the given `name` and no pod.
+    /// Creates the interface for a row of `viaduct drops`, with the given `name` and no pod.
     const fn named(name: &'a str) -> Self {
         Self { name, pod: None }
     }

@@ -27,7 +27,7 @@ pub(super) fn features(config: &Config) -> BTreeMap<String, bool> {
         ),
         ("policies", config.policies),
         ("services", config.services),
-        ("socket_lb", config.services_at_connect),
+        ("socket_lb", config.socket_lb),
         ("status_page", config.status_page.is_some()),
     ];
     let all = all.into_iter().chain(crate::features::switches(config));

@@ -1,4 +1,4 @@
-//! Builds the reply to `viaduct interfaces`: each port's state and traffic counters.
+//! Builds the reply to `viaduct interfaces`: each interface's state and traffic counters.
 
 use std::collections::HashMap;
 
@@ -58,15 +58,15 @@ fn pod_interface(status: &InterfaceStatus) -> Interface {
     }
 }
 
-/// Completes `port`, which is the `viaduct interfaces` row for the interface `id`. Adds the datapath's
-/// health, the eBPF attachment and the traffic counters.
+/// Completes `interface`, which is the `viaduct interfaces` row for the interface `id`. Adds the
+/// datapath's health, the eBPF attachment and the traffic counters.
 fn with_datapath(
     router: &Router,
     health: &[WorkerHealth],
     id: InterfaceId,
     mut interface: Interface,
 ) -> Interface {
-    // A fully configured port is still down if one of its workers is unresponsive.
+    // A fully configured interface is still down if one of its workers is unresponsive.
     if interface.state == InterfaceState::Up
         && let Some(problem) = datapath_health::interface_problem(router, health, id)
     {
@@ -89,8 +89,8 @@ fn with_datapath(
     }
 }
 
-/// Adds the traffic counters of the userspace workers and of the eBPF fast path to `port`, which is
-/// a row of `viaduct interfaces`.
+/// Adds the traffic counters of the userspace workers and of the eBPF fast path to `interface`,
+/// which is a row of `viaduct interfaces`.
 fn with_counters(
     interface: Interface,
     totals: InterfaceTotals,
@@ -231,7 +231,7 @@ pub(crate) fn interfaces(view: &ReportView<'_>) -> Interfaces {
         };
         interfaces.push(with_datapath(&router, &health, id, endpoint));
     }
-    // One row sums all removed ports, so that the totals still cover every packet.
+    // One row sums all removed interfaces, so that the totals still cover every packet.
     let retired = router.retired.totals();
     let fast_path = router.retired.fast_path_totals();
     if retired != InterfaceTotals::default() || fast_path != FastPathCounters::default() {

@@ -420,7 +420,7 @@ impl L2Controller {
             };
             let kernel = self.kernel.insert(kernel);
             kernel
-                .expod_routes(table, &(&self.exported | &self.egress_ips))
+                .export_routes(table, &(&self.exported | &self.egress_ips))
                 .await
         };
         match published.await {

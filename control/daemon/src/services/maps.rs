@@ -60,7 +60,7 @@ impl ServiceMaps {
         let mut input = ServiceInput::default();
         if let Some(network) = config.networks.first() {
             input.node = ServiceNode {
-                socket_lb: config.services_at_connect,
+                socket_lb: config.socket_lb,
                 fast_node_ports: config.fast_node_ports,
                 dsr: config.forwarding == ForwardingMode::Dsr,
                 snat_to_gateway: config.cilium_policies,

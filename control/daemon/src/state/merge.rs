@@ -323,10 +323,10 @@ fn rules(gossip: &GossipConfig) -> AnnouncementRules {
         prefixes: gossip.allowed_prefixes.clone(),
         addresses: gossip.allowed_addresses.clone(),
         nodes: nodes.collect(),
-        is_ca_shared: matches!(gossip.trust, GossipTrust::SharedAuthority { .. }),
+        is_ca_shared: matches!(gossip.trust, GossipTrust::SharedCa { .. }),
         certified: matches!(
             gossip.trust,
-            GossipTrust::Authority { .. } | GossipTrust::SharedAuthority { .. }
+            GossipTrust::Ca { .. } | GossipTrust::SharedCa { .. }
         ),
     }
 }

@@ -9,8 +9,8 @@ use super::desired::DesiredState;
 use super::local_pods::{containers, has_uid_of};
 use crate::kubernetes::datapath_annotation::{is_annotated, problem};
 
-/// Sets the datapath of the `ports` that belong to annotated `pods`. Returns a problem for each
-/// running pod whose annotation is ignored.
+/// Sets the datapath of the `interfaces` that belong to annotated `pods`. Returns a problem for
+/// each running pod whose annotation is ignored.
 pub(super) fn apply(
     desired: &DesiredState,
     pods: &Objects<ObjectName, Pod>,
@@ -43,8 +43,8 @@ pub(super) fn apply(
     problems
 }
 
-/// Returns whether `port` is an interface of `pod`. The name from a CNI request takes precedence
-/// over addresses, because a stale Pod object can list a reused address.
+/// Returns whether `interface` is an interface of `pod`. The name from a CNI request takes
+/// precedence over addresses, because a stale Pod object can list a reused address.
 pub(super) fn belongs_to(
     interface: &InterfaceOptions,
     container: Option<&PodName>,

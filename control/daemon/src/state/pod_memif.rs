@@ -19,7 +19,7 @@ use crate::kubernetes::memif_annotation::{
     MemifProblem, Refusal, check, check_enabled, check_request,
 };
 
-/// Sets `memif_ports` and `netns` in exactly those `ports` that get memif. Returns the refused
+/// Sets `memif_ports` and `netns` in exactly those `interfaces` that get memif. Returns the refused
 /// requests of running pods.
 pub(super) fn apply(
     desired: &DesiredState,

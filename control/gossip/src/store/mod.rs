@@ -164,7 +164,7 @@ impl RecordStore {
 
     /// Returns whether every node has the CA key, and can therefore certify any name.
     pub(super) const fn is_ca_shared(&self) -> bool {
-        matches!(self.trust, TrustPolicy::SharedAuthority(_))
+        matches!(self.trust, TrustPolicy::SharedCa(_))
     }
 
     /// Uses a shared cache to skip signatures that other stores have already verified.

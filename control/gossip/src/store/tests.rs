@@ -28,7 +28,7 @@ fn dead(_: &NodeRecord) -> bool {
 
 #[test]
 fn newest_version_is_kept() {
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     let (old, new) = (signed("a", 1, 9, 1), signed("a", 2, 1, 1));
     assert!(matches!(
         store.offer(&old, dead, CLOCK, NOW),
@@ -49,7 +49,7 @@ fn newest_version_is_kept() {
 #[test]
 fn a_version_1_record_is_restored_but_not_shared() {
     let old = signed_v1("b");
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     let from_peer = store.offer(&old, dead, CLOCK, NOW);
     assert!(matches!(from_peer, OfferOutcome::Rejected(_)));
     let mut damaged = old.clone();
@@ -70,7 +70,7 @@ fn a_version_1_record_is_restored_but_not_shared() {
     assert!(!taken(store.offer(&other_key, dead, CLOCK, NOW)));
     let (new, mut peer) = (
         signed("b", 2, 1, 1),
-        RecordStore::new("test", TrustPolicy::FirstSight),
+        RecordStore::new("test", TrustPolicy::Tofu),
     );
     assert!(taken(store.offer(&new, dead, CLOCK, NOW)));
     assert!(taken(peer.offer(&new, dead, CLOCK, NOW)));
@@ -96,7 +96,7 @@ fn part(number: u16, change: u64, seed: u8) -> SignedRecord {
 
 #[test]
 fn parts_come_and_go_with_their_head() {
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     let mut take = |signed: &SignedRecord| match store.offer(signed, dead, CLOCK, NOW) {
         OfferOutcome::Accepted { .. } => Some(
             store
@@ -131,7 +131,7 @@ fn parts_come_and_go_with_their_head() {
     ));
     assert_eq!(store.table(TableKind::Nodes).len(), 1);
     // The digest equals that of a store that never saw any part.
-    let mut other = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut other = RecordStore::new("test", TrustPolicy::Tofu);
     other.offer(&gone, dead, CLOCK, NOW);
     assert_eq!(
         store.table(TableKind::Nodes).digest(),
@@ -163,7 +163,7 @@ fn newest_pod_part_wins_for_an_ip() {
     );
     // The IP has moved to another part, and the update of its old part has not arrived.
     for [old, new] in [[0, 1], [1, 0]] {
-        let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+        let mut store = RecordStore::new("test", TrustPolicy::Tofu);
         let mut take = |signed: &SignedRecord| {
             let offered = store.offer(signed, dead, CLOCK, NOW);
             let known = store.pods("a").into_iter();
@@ -192,7 +192,7 @@ fn newest_pod_part_wins_for_an_ip() {
 
 #[test]
 fn key_change_removes_the_old_parts() {
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     for signed in [head_with_parts(1, 1, 2, 1), part(1, 1, 1)] {
         assert!(matches!(
             store.offer(&signed, dead, CLOCK, NOW),
@@ -210,7 +210,7 @@ fn key_change_removes_the_old_parts() {
 
 #[test]
 fn tombstones_expire() {
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     let mut gone = record("a", 1, 2);
     gone.content = RecordContent::Gone;
     let gone = SignedRecord::new(&gone, "test", &key(1)).expect("short");
@@ -230,7 +230,7 @@ fn tombstones_expire() {
     assert_eq!(store.table(TableKind::Nodes).len(), 2);
     store.expire(TOMBSTONE_TTL);
     assert_eq!(store.table(TableKind::Nodes).len(), 1);
-    let mut other = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut other = RecordStore::new("test", TrustPolicy::Tofu);
     other.offer(&signed("b", 1, 1, 1), dead, CLOCK, NOW);
     assert_eq!(
         store.table(TableKind::Nodes).digest(),
@@ -240,7 +240,7 @@ fn tombstones_expire() {
 
 #[test]
 fn forgotten_name_can_be_reused_with_another_key() {
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     let old = signed("a", 5, 1, 1);
     store.offer(&old, dead, CLOCK, NOW);
     let mut forgotten = record("a", 5, u64::MAX);
@@ -269,7 +269,7 @@ fn forgotten_name_can_be_reused_with_another_key() {
 
 #[test]
 fn implausible_incarnations_are_rejected() {
-    let mut store = RecordStore::new("test", TrustPolicy::FirstSight);
+    let mut store = RecordStore::new("test", TrustPolicy::Tofu);
     store.offer(&signed("a", 5, 1, 1), dead, CLOCK, NOW);
     let tombstone = |name: &str, incarnation| {
         let mut forgotten = record(name, incarnation, u64::MAX);
@@ -344,7 +344,7 @@ proptest! {
         seed: u64,
     ) {
         let all: Vec<_> = offers.iter().map(|(n, i, c, x)| signed(n, *i, *c, *x)).collect();
-        let (mut a, mut b) = (RecordStore::new("test", TrustPolicy::FirstSight), RecordStore::new("test", TrustPolicy::FirstSight));
+        let (mut a, mut b) = (RecordStore::new("test", TrustPolicy::Tofu), RecordStore::new("test", TrustPolicy::Tofu));
         let mut model = BTreeMap::new();
         for (place, record) in all.iter().enumerate() {
             if let OfferOutcome::Rejected(why) = a.offer(record, dead, CLOCK, NOW) { panic!("{why}") }
@@ -363,7 +363,7 @@ proptest! {
                 .collect();
             prop_assert_eq!(&held, &model);
         }
-        let mut c = RecordStore::new("test", TrustPolicy::FirstSight);
+        let mut c = RecordStore::new("test", TrustPolicy::Tofu);
         for record in all.iter().rev() { c.offer(record, dead, CLOCK, NOW); }
         prop_assert_eq!(a.table(TableKind::Nodes).digest(), c.table(TableKind::Nodes).digest());
     }

@@ -54,7 +54,7 @@ fn cost_of_a_change() {
         .into_iter()
         .filter(|it| *it == 10 || !cfg!(debug_assertions))
     {
-        let mut engine = noise::engine_with(TrustPolicy::FirstSight);
+        let mut engine = noise::engine_with(TrustPolicy::Tofu);
         let all: Vec<_> = (1..=count).map(|node| record(node, 1)).collect();
         assert_eq!(engine.restore(all.into(), Duration::ZERO), count);
         count_changed_nodes(&mut engine, Duration::ZERO);

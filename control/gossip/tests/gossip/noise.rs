@@ -25,7 +25,7 @@ fn member(node: usize) -> Member {
 }
 
 fn engine() -> Engine {
-    engine_with(TrustPolicy::FirstSight)
+    engine_with(TrustPolicy::Tofu)
 }
 
 /// Returns an engine that knows no other nodes.

@@ -143,7 +143,7 @@ pub(super) async fn remove_entries(kernel: &Kernel) -> Result<usize, KernelError
     let found = kernel.entries(&BTreeSet::new()).await?;
     kernel.release_next_hops(|_, _| false).await?;
     shaping::remove_all(kernel, &links).await?;
-    let mut removed = kernel.expod_routes(None, &BTreeSet::new()).await?;
+    let mut removed = kernel.export_routes(None, &BTreeSet::new()).await?;
     for (entry, _) in found.iter().rev().filter(|(_, ours)| **ours) {
         kernel.remove(entry, &names).await?;
         removed += 1;

@@ -1,4 +1,4 @@
-//! The local pods, by port ID.
+//! The local pods, by interface ID.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

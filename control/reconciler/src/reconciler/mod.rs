@@ -257,8 +257,8 @@ impl<D: DataPlane> Reconciler<D> {
         Ok((ids, vteps))
     }
 
-    /// Checks that the agent's options would still be valid if their pods were replaced by `ports`
-    /// and their routes by `routes`. On success, returns both arguments unchanged.
+    /// Checks that the agent's options would still be valid if their pods were replaced by
+    /// `interfaces` and their routes by `routes`. On success, returns both arguments unchanged.
     fn validate(
         &mut self,
         mut interfaces: Vec<InterfaceOptions>,

@@ -104,7 +104,7 @@ impl FastPathMaps {
     fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         Ok(Self {
             links: MirroredHash::from_ebpf(ebpf, "links")?,
-            interfaces: MirroredArray::from_ebpf(ebpf, "ports")?,
+            interfaces: MirroredArray::from_ebpf(ebpf, "pod_interfaces")?,
             vnis: MirroredHash::from_ebpf(ebpf, "vnis")?,
             locals: MirroredHash::from_ebpf(ebpf, "locals")?,
             remotes: RemotePrefixMaps::from_ebpf(ebpf)?,
@@ -145,7 +145,7 @@ impl FastPathFib {
     /// Takes ownership of the fast-path BPF maps in `ebpf`. The maps are still empty at this point.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
-        let counters = ebpf.take_map("port_counters");
+        let counters = ebpf.take_map("link_counters");
         let counters = counters.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         let counters =
             PerCpuArray::try_from(counters).map_err(|e| failed(doing)(format_error_chain(&e)))?;

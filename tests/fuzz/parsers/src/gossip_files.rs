@@ -29,7 +29,7 @@ fn engine(cluster: &str, address: SocketAddr) -> Engine {
             renewal: 0,
         },
         detection: SwimTimings::default(),
-        trust: TrustPolicy::FirstSight,
+        trust: TrustPolicy::Tofu,
         certificate: None,
         verified: None,
         keys: KeyRing::new(cluster, &[[1; 32]]),

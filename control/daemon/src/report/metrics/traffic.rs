@@ -293,7 +293,7 @@ pub(super) fn pods(all: &mut Metrics, view: &ReportView<'_>, counters: &mut Mono
             ("sockets", sockets.rx_dropped + sockets.rx_ring_full),
             ("hooks", fast_path.refused),
         ];
-        // A pod without a Kubernetes name is labelled with its port's name.
+        // A pod without a Kubernetes name is labelled with its interface's name.
         let name = pods.by_interface(interface);
         let name = name.map_or(("", &*interface.name), |it| (&*it.namespace, &*it.name));
         let tiers = [

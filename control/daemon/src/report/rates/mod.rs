@@ -18,7 +18,8 @@ use viaduct_api::request::Request;
 use viaduct_api::status::{Status, Worker, WorkerState};
 use viaduct_process::escape;
 
-/// An agent's replies to the commands `status`, `ports`, `drops` and `nodes` at one point in time.
+/// An agent's replies to the commands `status`, `interfaces`, `drops` and `nodes` at one point in
+/// time.
 pub struct AgentSnapshot {
     at: Instant,
     /// The reply to `status`.
@@ -356,8 +357,8 @@ fn drops(span: RateInterval, before: &Drops, now: &Drops) -> Vec<DropRate> {
     let all = dropped(now).into_iter().map(|(reason, it)| {
         let packets = it.packets();
         let earlier = before.get(&reason);
-        let new = |(port, packets): &(String, u64)| {
-            let before = earlier.and_then(|it| it.interfaces.get(port));
+        let new = |(interface, packets): &(String, u64)| {
+            let before = earlier.and_then(|it| it.interfaces.get(interface));
             let before = before.copied().unwrap_or(0);
             (packets.saturating_sub(before), *packets)
         };

@@ -132,7 +132,7 @@ impl DesiredState {
             .collect()
     }
 
-    /// Binds each pod that was added before its interface existed, if `ports` shows that the
+    /// Binds each pod that was added before its interface existed, if `interfaces` shows that the
     /// interface has now appeared. Returns an updated copy of the desired state, or `None` if there
     /// are no new bindings.
     pub(crate) async fn with_interfaces(&self, interfaces: &[InterfaceStatus]) -> Option<Self> {

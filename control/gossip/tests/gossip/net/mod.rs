@@ -226,8 +226,8 @@ impl SimNetwork {
         let (key, clock) = (self.key(node), self.time_at(node));
         let announcement = self.announcement_of(node);
         let certificate = self.certificate(node, &self.nodes[node].name);
-        let trust = self.ca_key(node).map_or(TrustPolicy::FirstSight, |ca| {
-            TrustPolicy::SharedAuthority(public_key(&ca))
+        let trust = self.ca_key(node).map_or(TrustPolicy::Tofu, |ca| {
+            TrustPolicy::SharedCa(public_key(&ca))
         });
         let it = &mut self.nodes[node];
         it.incarnation += 1;
