@@ -1,5 +1,5 @@
 //! Warns about command-line flags that have no effect, given the other flags on the command line.
-//! They are not errors, because release 6af81c4 accepts them.
+//! They are not errors, so that a script with one keeps working.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -204,7 +204,6 @@ mod tests {
                 "pod add --interface a --address ::2 --label a=1 --label a=2",
                 "label",
             ),
-            // The plugin of release 6af81c4 sends this to the nodes.
             ("explain PACKET --proto=icmp --sport=40000", "sport"),
             ("pktgen --repeats 1", "repeats"),
             ("check --config f --kubernetes --directory d", "directory"),

@@ -148,7 +148,7 @@ impl Journal {
             read => read.unwrap_or_default(),
         };
         let (text, path) = (String::from_utf8_lossy(&bytes), self.path.display());
-        let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let mut lines = text.lines().map(str::trim);
         if lines.next() != Some(HEADER.trim()) {
             let outcome = set_aside(&self.path);
             tracing::warn!("{path} is unusable ({outcome}); pods must resolve their names again");

@@ -56,35 +56,6 @@ fn signature_verifies_only_for_the_unmodified_record() {
     }
 }
 
-/// The record payload as it is defined in older releases, which do not support pod records (nodes'
-/// signed lists of their pods).
-#[derive(Debug, PartialEq, Deserialize)]
-enum ContentWithoutPods {
-    Here {
-        gossip: SocketAddr,
-        vteps: Vec<IpAddr>,
-        parts: u16,
-        networks: Vec<NetworkPart>,
-    },
-    More {
-        networks: Vec<NetworkPart>,
-    },
-    Gone,
-    Forgotten,
-}
-
-/// A complete record as it is defined in older releases, which do not support pod records (nodes'
-/// signed lists of their pods).
-type RecordWithoutPods = (
-    String,
-    u16,
-    RecordVersion,
-    u64,
-    u64,
-    Option<Certificate>,
-    ContentWithoutPods,
-);
-
 #[test]
 fn an_extension_shares_its_network_with_the_number_of_pod_parts() {
     let mut head = record("node-a", 3, 4);
@@ -92,38 +63,11 @@ fn an_extension_shares_its_network_with_the_number_of_pod_parts() {
         let entries = [("kind", "a-1".to_owned())];
         networks.extend(NetworkPart::from_extensions(entries.into_iter()));
     }
+    assert_eq!(head.pod_parts(), None);
     head.declare_pod_parts(7);
     assert_eq!((head.pod_parts(), head.validate()), (Some(7), Ok(())));
     assert!(head.extensions("kind").eq(["a-1"]));
     assert_eq!(head.extensions("kin").count(), 0);
-}
-
-#[test]
-fn older_releases_decode_a_head_that_declares_pod_parts() {
-    let mut head = record("node-a", 3, 4);
-    assert_eq!(head.pod_parts(), None);
-    head.declare_pod_parts(7);
-    assert_eq!(head.pod_parts(), Some(7));
-    let signed = SignedRecord::new(&head, "test", &key(1)).expect("short");
-    let (whole, rest): (RecordWithoutPods, _) =
-        postcard::take_from_bytes(&signed.bytes).expect("as it was");
-    let ContentWithoutPods::Here { networks, .. } = whole.6 else {
-        panic!("{whole:?}")
-    };
-    assert!(rest.is_empty());
-    let known = |it: &&NetworkPart| (1..1 << 24).contains(&it.vni);
-    assert_eq!(networks.iter().filter(known).count(), 1);
-    for (content, known) in [
-        (RecordContent::Gone, ContentWithoutPods::Gone),
-        (RecordContent::Forgotten, ContentWithoutPods::Forgotten),
-        (
-            RecordContent::More { networks: vec![] },
-            ContentWithoutPods::More { networks: vec![] },
-        ),
-    ] {
-        let bytes = postcard::to_stdvec(&content).expect("encoded");
-        assert_eq!(postcard::from_bytes(&bytes), Ok(known));
-    }
 }
 
 #[test]

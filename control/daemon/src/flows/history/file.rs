@@ -55,7 +55,7 @@ impl HistoryFile {
             let text = fs::read_to_string(&self.path)?;
             let Contents {
                 version, history, ..
-            } = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
+            } = serde_json::from_str(&text)?;
             ensure!(version == VERSION, "unknown version {version}");
             Ok(history)
         };
