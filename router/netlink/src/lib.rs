@@ -19,10 +19,10 @@ use netlink_packet_core::{
     NetlinkMessage, NetlinkPayload, NetlinkSerializable, NlaBuffer, NlasIterator, Parseable,
 };
 use rustix::buffer::spare_capacity;
-use rustix::io::retry_on_intr;
+use rustix::io::{Errno, retry_on_intr};
 pub use rustix::net::netlink::{GENERIC, NETFILTER, SOCK_DIAG, XFRM};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 
 /// The length of `struct nfgenmsg`, which precedes the attributes of a netfilter message.
 pub const NETFILTER_HEADER_LEN: usize = 4;
@@ -37,6 +37,15 @@ pub struct Netlink {
     socket: OwnedFd,
     datagram: Vec<u8>,
     is_interrupted: bool,
+}
+
+/// The end of the response to a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Status {
+    /// The request's sequence number.
+    pub sequence: u32,
+    /// Zero if the request has succeeded.
+    pub errno: i32,
 }
 
 impl AsFd for Netlink {
@@ -59,6 +68,11 @@ impl Netlink {
     fn new(protocol: Option<Protocol>) -> io::Result<Self> {
         let flags = SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
+        Self::with_socket(socket)
+    }
+
+    /// Uses a netlink socket whose options the caller has set.
+    pub fn with_socket(socket: OwnedFd) -> io::Result<Self> {
         set_socket_timeout(&socket, Timeout::Recv, Some(REPLY_TIMEOUT))?;
         Ok(Self {
             socket,
@@ -137,9 +151,41 @@ impl Netlink {
 
     /// Reads one datagram, and passes each reply's header and payload to `visit`. Returns whether the
     /// response has ended, with an acknowledgement or the end of a dump.
-    pub fn read(&mut self, mut visit: impl FnMut(&NetlinkHeader, &[u8])) -> io::Result<bool> {
+    pub fn read(&mut self, visit: impl FnMut(&NetlinkHeader, &[u8])) -> io::Result<bool> {
+        match self.receive(RecvFlags::empty(), visit)? {
+            Some(Status {
+                errno: errno @ 1.., ..
+            }) => Err(io::Error::from_raw_os_error(errno)),
+            status => Ok(status.is_some()),
+        }
+    }
+
+    /// Reads all queued replies to a datagram of several requests, and returns the first failure.
+    pub fn first_failure(&mut self) -> io::Result<Option<Status>> {
+        let mut outcome = Ok(None);
+        loop {
+            match self.receive(RecvFlags::DONTWAIT, |_, _| {}) {
+                Ok(Some(status)) if status.errno != 0 && !matches!(outcome, Ok(Some(_))) => {
+                    outcome = Ok(Some(status));
+                }
+                Ok(_) => {}
+                Err(error) => match Errno::from_io_error(&error) {
+                    Some(Errno::AGAIN) => return outcome,
+                    // More errors occurred than the buffer holds. The first ones follow.
+                    Some(Errno::NOBUFS) => outcome = Err(error),
+                    _ => return Err(error),
+                },
+            }
+        }
+    }
+
+    fn receive(
+        &mut self,
+        flags: RecvFlags,
+        mut visit: impl FnMut(&NetlinkHeader, &[u8]),
+    ) -> io::Result<Option<Status>> {
         self.datagram.clear();
-        retry_on_intr(|| rustix::io::read(&self.socket, spare_capacity(&mut self.datagram)))?;
+        retry_on_intr(|| recv(&self.socket, spare_capacity(&mut self.datagram), flags))?;
         let mut rest = &self.datagram[..];
         while !rest.is_empty() {
             let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
@@ -147,20 +193,17 @@ impl Netlink {
             self.is_interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
             if matches!(header.message_type, NLMSG_ERROR | NLMSG_DONE) {
                 // Both start with zero or a negative errno.
-                return match message
-                    .payload()
-                    .first_chunk()
-                    .map(|it| i32::from_ne_bytes(*it))
-                {
-                    Some(code @ ..0) => Err(io::Error::from_raw_os_error(-code)),
-                    _ => Ok(true),
-                };
+                let code = message.payload().first_chunk().copied();
+                return Ok(Some(Status {
+                    sequence: header.sequence_number,
+                    errno: -i32::from_ne_bytes(code.unwrap_or_default()).min(0),
+                }));
             }
             visit(&header, message.payload());
             let next = (header.length as usize).next_multiple_of(NLMSG_ALIGNTO.into());
             rest = rest.get(next..).unwrap_or_default();
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Like [`read`](Self::read), up to the end of the response.

@@ -202,7 +202,6 @@ pub(crate) fn comment_data(comment: &str) -> Vec<u8> {
 pub(crate) struct Message<'a> {
     /// The value of `nlmsg_type`.
     pub(crate) code: u16,
-    pub(crate) sequence: u32,
     pub(crate) payload: &'a [u8],
 }
 
@@ -214,7 +213,6 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
         Some(Message {
             code: u16::from_ne_bytes([header[4], header[5]]),
-            sequence: u32::from_ne_bytes(*header[8..].first_chunk()?),
             payload,
         })
     })
@@ -326,7 +324,8 @@ mod tests {
         message.value(3, &[1, 2, 3]).bytes(4, &comment_data("why"));
         let whole = encoder.as_bytes();
         let message = messages(whole).next().expect("a message");
-        assert!(message.is_about_our_table() && message.sequence == 7);
+        assert!(message.is_about_our_table());
+        assert_eq!(whole[8..12], 7_u32.to_ne_bytes());
         let attributes = message.attributes();
         assert_eq!(attributes.verdict(2), Some(goto));
         assert_eq!(attributes.value(3), Some(&[1, 2, 3][..]));
