@@ -39,7 +39,7 @@ pub struct Netlink {
     is_interrupted: bool,
 }
 
-/// The end of the response to a request.
+/// The result in an `NLMSG_ERROR` or `NLMSG_DONE` message.
 #[derive(Clone, Copy, Debug)]
 pub struct Status {
     /// The request's sequence number.
@@ -172,7 +172,8 @@ impl Netlink {
                 Err(error) => match Errno::from_io_error(&error) {
                     Some(Errno::AGAIN) => return outcome,
                     // More errors occurred than the buffer holds. The first ones follow.
-                    Some(Errno::NOBUFS) => outcome = Err(error),
+                    Some(Errno::NOBUFS) if matches!(outcome, Ok(None)) => outcome = Err(error),
+                    Some(Errno::NOBUFS) => {}
                     _ => return Err(error),
                 },
             }

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
@@ -47,6 +47,13 @@ impl NftSocket {
         self.port
     }
 
+    /// Locks the socket, and discards the replies that a failed request has left unread.
+    fn lock(&self) -> MutexGuard<'_, Netlink> {
+        let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = socket.first_failure();
+        socket
+    }
+
     /// Commits a transaction.
     ///
     /// # Errors
@@ -60,7 +67,7 @@ impl NftSocket {
     /// Sends a batch, and returns the kernel's first error. Only a batch that has been ended takes
     /// effect.
     pub(crate) fn send_batch(&self, batch: &Batch<'_>) -> Result<(), NftError> {
-        let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut socket = self.lock();
         // A transaction is one datagram. Only the host's root may exceed `net.core.wmem_max`.
         let size = batch.as_bytes().len().max(MIN_SEND_BUFFER);
         let _ = setsockopt(&*socket, SndBufForce, &size)
@@ -85,7 +92,7 @@ impl NftSocket {
         filter: impl FnOnce(&mut Encoder) -> &mut Encoder,
         mut parse: impl FnMut(&Message<'_>, &mut Vec<T>),
     ) -> io::Result<Vec<T>> {
-        let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut socket = self.lock();
         let mut request = Encoder::default();
         filter(request.message(kind.code(), NLM_F_DUMP, family, 0));
         for _ in 0..DUMP_ATTEMPTS {
