@@ -124,7 +124,7 @@ impl NodePair {
     }
 
     /// Returns the packets that the first node's fast path has forwarded from an interface. They
-    /// are the first field of the BPF map `link_counters` (`router/bpf/monitor/counters.h`).
+    /// are the first field of the BPF map `iface_counters` (`router/bpf/monitor/counters.h`).
     fn fast_path_rx_packets(&self, interface_id: u32) -> u64 {
         let attachments = self.attachments(0).into_iter();
         let program = attachments
@@ -135,7 +135,7 @@ impl NodePair {
         let map = maps
             .map(ToString::to_string)
             .find(|id| {
-                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "link_counters")
+                bpftool(&["map", "show", "id", id]).is_some_and(|it| it["name"] == "iface_counters")
             })
             .expect("the map");
         let [a, b, c, d] = interface_id.to_le_bytes().map(|byte| byte.to_string());

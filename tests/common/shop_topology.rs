@@ -13,7 +13,7 @@ use super::{
 };
 
 impl Topology<3> {
-    /// Starts two nodes with Services and policies, in the attach mode `FastPath`. `veth-web` and
+    /// Starts two nodes with Services and policies, in the given attach mode. `veth-web` and
     /// `veth-db` are on the first node, `veth-far` on the second. `more` holds extra tables for the
     /// agents' configuration.
     pub fn shop(attach_mode: TestAttachMode, more: &str) -> Self {

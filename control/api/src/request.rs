@@ -82,7 +82,7 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status => f.write_str("status"),
-            // The agent on the socket can be 0.3.0's, during an upgrade.
+            // 0.3.0's agent expects this name, and is still queried during an upgrade.
             Self::Interfaces => f.write_str("ports"),
             Self::Nodes => f.write_str("nodes"),
             Self::Routes(None) => f.write_str("routes"),

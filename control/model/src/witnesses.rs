@@ -37,8 +37,10 @@ pub fn has_unlisted_refusals(witnessed: &BTreeSet<String>, namespace: &str) -> b
     witnessed.contains(MARK) || witnessed.contains(&format!("{namespace}{MARK}"))
 }
 
-/// Lets namespaces take turns, so that none can displace the others' items from a limited list.
-fn in_turns<T>(items: impl Iterator<Item = (Arc<str>, T)>) -> impl Iterator<Item = (Arc<str>, T)> {
+/// Interleaves the items by namespace, so that none can displace the others from a limited list.
+fn round_robin<T>(
+    items: impl Iterator<Item = (Arc<str>, T)>,
+) -> impl Iterator<Item = (Arc<str>, T)> {
     let mut turns = BTreeMap::<_, usize>::new();
     let mut all = Vec::new();
     for item in items {
@@ -59,7 +61,7 @@ impl Cluster {
     /// Returns the kind and name of each object that [`Admission`](crate::Admission) has rejected.
     /// Namespaces take turns.
     pub fn refused_objects(&self) -> impl Iterator<Item = String> {
-        in_turns(self.refusals_by_namespace()).map(|(_, refusal)| refusal)
+        round_robin(self.refusals_by_namespace()).map(|(_, refusal)| refusal)
     }
 
     fn witnesses(&self) -> Vec<(&String, &Node)> {
@@ -93,7 +95,7 @@ impl Cluster {
         let of_nodes = keys.iter().cloned().chain(self.refused_nodes());
         let mut listed: BTreeSet<_> = of_nodes.take(MAX_REFUSALS).collect();
         let mut marks = BTreeSet::new();
-        for (namespace, (refusal, is_address)) in in_turns(addresses.chain(objects)) {
+        for (namespace, (refusal, is_address)) in round_robin(addresses.chain(objects)) {
             if listed.len() < MAX_REFUSALS {
                 listed.insert(refusal);
             } else if is_address {

@@ -28,16 +28,16 @@ struct interface_counters {
 	struct traffic_counter counters[COUNTERS_PER_INTERFACE];
 };
 
-DEFINE_PERCPU_ARRAY(link_counters, MAX_INTERFACES, struct interface_counters);
+DEFINE_PERCPU_ARRAY(iface_counters, MAX_INTERFACES, struct interface_counters);
 
 static __always_inline void counter_add(__u32 interface_id, enum interface_counter counter, __u32 packets,
 					__u32 bytes)
 {
-	struct interface_counters *link = bpf_map_lookup_elem(&link_counters, &interface_id);
+	struct interface_counters *iface = bpf_map_lookup_elem(&iface_counters, &interface_id);
 
-	if (link) {
-		link->counters[counter].packets += packets;
-		link->counters[counter].bytes += bytes;
+	if (iface) {
+		iface->counters[counter].packets += packets;
+		iface->counters[counter].bytes += bytes;
 	}
 }
 

@@ -189,7 +189,7 @@ impl CniHandler {
         let state = self.orchestrator.state();
         let config = state.desired.config();
         let mut states = self.orchestrator.states();
-        // Without a peer no vote comes, and other nodes' conflicts must not stop this one.
+        // Proceed after the timeout: there may be no peer, and the conflict may be another Node's.
         let _ = timeout(VOTE_TIMEOUT, states.wait_for(|it| !it.merged.awaits_votes)).await;
         if state.has_node() && network_index(config, request.network.as_deref())? == 0 {
             return Ok(());

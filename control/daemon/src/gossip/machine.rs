@@ -28,7 +28,7 @@ const HEADER: &str = "viaduct machine 1\n";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The comparison of `NODE.machine` with this machine. It waits for a missing underlay, and the node
-/// is not announced meanwhile. Clones share the result.
+/// is not announced meanwhile. Cloned handles share the result.
 #[derive(Clone)]
 pub(crate) struct MachineCheck {
     path: PathBuf,

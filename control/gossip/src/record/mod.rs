@@ -6,7 +6,7 @@
 //! parts beyond that number are ignored.
 //!
 //! Pods are advertised in separate parts, numbered from [`MAX_PARTS`]. The head encodes their
-//! number as the port of a network with VNI 0, so releases without pod records still accept it.
+//! number as the port of a network with VNI 0.
 //! That network's delegations are the record's [extensions](NetworkPart::from_extensions).
 
 mod signed;

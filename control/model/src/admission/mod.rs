@@ -252,7 +252,7 @@ impl Admission {
         self.prefer_others(cluster, |entry| refused.contains(entry));
     }
 
-    /// Like [`Self::follow`], for refusals that can be tested but not listed.
+    /// Like [`Self::follow`], but takes a predicate, because votes have only hashes.
     pub fn prefer_others(&mut self, cluster: &Cluster, is_refused: impl Fn(&str) -> bool) {
         fn remove<V>(all: &mut Objects<ObjectName, V>, kind: &str, refused: &dyn Fn(&str) -> bool) {
             for name in all.clone().keys() {

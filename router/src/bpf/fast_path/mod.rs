@@ -25,7 +25,8 @@ use super::{failed, format_error_chain};
 use crate::error::RouterError;
 use crate::sys::now;
 
-/// The number of counters per interface (`enum port_counter` in `router/bpf/monitor/counters.h`).
+/// The number of counters per interface (`enum interface_counter` in
+/// `router/bpf/monitor/counters.h`).
 const COUNTERS_PER_INTERFACE: usize = 4;
 
 /// The fast path's packet and byte counters for one interface.
@@ -145,7 +146,7 @@ impl FastPathFib {
     /// Takes ownership of the fast-path BPF maps in `ebpf`. The maps are still empty at this point.
     pub(super) fn from_ebpf(ebpf: &mut Ebpf) -> Result<Self, RouterError> {
         let doing = "cannot use the fast path's BPF maps";
-        let counters = ebpf.take_map("link_counters");
+        let counters = ebpf.take_map("iface_counters");
         let counters = counters.ok_or_else(|| RouterError::new(doing, "it is missing"))?;
         let counters =
             PerCpuArray::try_from(counters).map_err(|e| failed(doing)(format_error_chain(&e)))?;
@@ -500,7 +501,8 @@ impl FastPathFib {
         Ok((passed.packets, passed.bytes))
     }
 
-    /// Returns an interface's counters in the order of `enum port_counter`, summed over all CPUs.
+    /// Returns an interface's counters in the order of `enum interface_counter`, summed over all
+    /// CPUs.
     fn read_counters(
         &self,
         interface: InterfaceId,

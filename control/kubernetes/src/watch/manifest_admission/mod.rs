@@ -77,7 +77,7 @@ impl ManifestAdmission {
         }
     }
 
-    /// Returns whether this node's votes already contain all that those of the `peers` show.
+    /// Returns whether this node votes for each refusal of the `peers`, as seen wherever they do.
     pub(super) fn agrees_with(&self, peers: &RefusalVotes) -> bool {
         peers.iter().all(|(digest, theirs)| {
             let own = self.votes.get(digest);
@@ -149,6 +149,7 @@ impl ManifestAdmission {
             votes.seen += cast.seen;
             votes.guessed += cast.guessed;
         }
+        // This node's history outranks any number of guesses, but no seen vote.
         for (digest, _) in own.iter().filter(|(_, it)| **it == Basis::History) {
             all.entry(*digest).or_default().guessed = usize::MAX;
         }
