@@ -353,7 +353,7 @@ impl Checkpoint {
             }
             Err(_) => {}
         }
-        files::replace(&self.path, &text, 0o644)
+        files::replace(&self.path, &text, 0o600)
     }
 
     /// Removes the checkpoint's backups, and then the checkpoint file itself.

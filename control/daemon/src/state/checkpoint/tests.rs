@@ -50,6 +50,15 @@ fn checkpoint(directory: &Path) -> Checkpoint {
 }
 
 #[test]
+fn only_its_owner_can_read_the_file() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let checkpoint = checkpoint(directory.path());
+    (checkpoint.write(sample_data(), &NetnsId::default())).expect("written");
+    let metadata = fs::metadata(&checkpoint.path).expect("there");
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077, 0);
+}
+
+#[test]
 fn any_damage_is_reported_and_loses_nothing() {
     let directory = tempfile::tempdir().expect("a directory");
     let checkpoint = checkpoint(directory.path());
