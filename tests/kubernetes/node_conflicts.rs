@@ -91,6 +91,52 @@ fn only_the_second_node_with_an_address_or_a_mac_is_not_ready() {
 }
 
 #[test]
+fn an_older_node_takes_no_address_that_it_gets_later() {
+    for uses_api in [false, true] {
+        let mut bed = Testbed::new();
+        let [node, _older, _holder] = [1, 2, 3].map(|n| bed.node(n, 1));
+        let (mut source, mut agent) = ObjectSource::start(&bed, &node, uses_api, "");
+        source.put(&bed, "nodes", &object(&bed, 3, 2002, 3, 3));
+        for is_down in [false, true] {
+            source.put(&bed, "nodes", &object(&bed, 2, 2001, 2, 2));
+            agent.await_routes(&[2, 3]);
+            if is_down {
+                agent.kill();
+            }
+            source.put(&bed, "nodes", &object(&bed, 2, 2001, 3, 2));
+            if is_down {
+                agent.start();
+            }
+            agent.await_routes(&[3]);
+            agent.kill();
+            agent.start();
+            agent.await_routes(&[3]);
+        }
+        // A dead Node may outlive its machine.
+        let mut dead = object(&bed, 3, 2002, 3, 3);
+        dead["status"]["conditions"] = json!([{ "type": "Ready", "status": "Unknown" }]);
+        source.put(&bed, "nodes", &dead);
+        agent.await_routes(&[2]);
+    }
+}
+
+#[test]
+fn a_node_stays_ready_when_an_older_one_copies_its_address() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let nodes = [object(&bed, 1, 2002, 1, 1), object(&bed, 2, 2001, 2, 2)];
+    let mut api = node.namespace.api_server(&json!({ "nodes": nodes }));
+    let setup = AgentSetup {
+        more: &local_api_config(bed.directory.path()),
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[], &[], &setup);
+    await_state(&agent, "", true);
+    api.apply(&json!({ "nodes": [object(&bed, 2, 2001, 1, 2)] }));
+    await_state(&agent, "it is this node's own", true);
+}
+
+#[test]
 fn an_older_node_takes_no_pod_cidr_that_it_gets_later() {
     for uses_api in [false, true] {
         let mut bed = Testbed::new();

@@ -327,6 +327,7 @@ fn cluster_node(name: &str, node: &Node, local_is_flannel: bool) -> ClusterNode 
         name: name.to_owned(),
         since: node.created.saturating_add(delay),
         ready: node.ready,
+        has_copied_address: node.has_copied_address,
         has_copied_mac: node.has_copied_mac,
         prefixes: node.prefixes.clone(),
         addresses: node.addresses.clone(),

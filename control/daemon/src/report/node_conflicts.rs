@@ -30,10 +30,16 @@ fn lost_name(view: &ReportView<'_>) -> Option<(String, String)> {
     Some((text, fix))
 }
 
-/// A ready Node keeps a shared address, or else the oldest one.
+/// A ready Node keeps a shared address, or else the first holder.
 fn lost_address(view: &ReportView<'_>, nodes: &Objects<String, Node>) -> Option<(String, String)> {
     let me = &view.config().node.name;
-    let rank = |node: &Node| (node.ready == Some(false), node.created);
+    let rank = |node: &Node| {
+        (
+            node.ready == Some(false),
+            node.has_copied_address,
+            node.created,
+        )
+    };
     let own = (rank(nodes.get(me)?), me);
     let address = view.agent.underlay_addresses.first()?;
     let (holder, _) = nodes.iter().find(|(name, node)| {

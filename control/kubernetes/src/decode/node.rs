@@ -143,6 +143,7 @@ impl StoredKind for NodeObject {
             labels,
             flannel: Vtep::has_flannel_annotations(&annotations),
             vtep: Vtep::from_annotations(&annotations, &mut mistakes),
+            has_copied_address: false,
             has_copied_mac: false,
             has_copied_prefix: false,
             refusals: claim_list::decode(

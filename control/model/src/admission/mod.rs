@@ -31,7 +31,9 @@ use std::sync::Arc;
 use viaduct_ir::changes;
 
 use self::cilium::CiliumAdmission;
-use self::node_claims::{NodeClaims, is_held_entry, mac_refusal, pod_cidr_refusal};
+use self::node_claims::{
+    NodeClaims, is_held_entry, mac_refusal, pod_cidr_refusal, vtep_address_refusal,
+};
 use self::quota::{Limit, Limited, Quota};
 use crate::cluster::Cluster;
 use crate::endpoint_slice::EndpointSlice;
@@ -230,13 +232,13 @@ impl Admission {
         this
     }
 
-    /// Makes the Node `new` lose a tie for a VTEP MAC or podCIDR, because it cannot have used them
+    /// Makes the Node `new` lose a tie for a VTEP or podCIDR, because it cannot have used them
     /// yet. Manifests often lack the creation times that would decide.
     pub fn set_new_node(&mut self, new: Option<String>) {
         self.nodes.new_node = new;
     }
 
-    /// Returns the holder of each VTEP MAC and podCIDR, as entries for [`Self::follow`].
+    /// Returns the holder of each VTEP address, MAC and podCIDR, as entries for [`Self::follow`].
     pub fn held_by_nodes(&self) -> impl Iterator<Item = String> {
         self.nodes.held.iter().cloned()
     }
@@ -264,11 +266,16 @@ impl Admission {
         let (mut others, refused) = (cluster.clone(), &is_refused);
         // A Node keeps the claim that is not refused.
         for (name, node) in &cluster.nodes {
+            let loses_addresses = refused(&vtep_address_refusal(name, node));
             let loses_mac = refused(&mac_refusal(name, node));
             let loses_prefixes = refused(&pod_cidr_refusal(name, node));
-            if loses_mac || loses_prefixes {
+            if loses_addresses || loses_mac || loses_prefixes {
                 let mut node = Node::clone(node);
-                node.vtep.take_if(|_| loses_mac);
+                if let Some(vtep) = &mut node.vtep {
+                    vtep.addresses.retain(|_| !loses_addresses);
+                    // No network has this VNI, so the MACs conflict with no holder's.
+                    vtep.vni = if loses_mac { 0 } else { vtep.vni };
+                }
                 node.prefixes.retain(|_| !loses_prefixes);
                 others.nodes.insert(name.clone(), node.into());
             }
@@ -290,7 +297,7 @@ impl Admission {
     /// were admitted and have not grown come first.
     ///
     /// Also resolves the references in Cilium's policies that are admitted, and marks the Nodes that
-    /// have another's VTEP MAC or podCIDR.
+    /// have another's VTEP address, MAC or podCIDR.
     pub fn apply(&mut self, cluster: &mut Cluster) {
         self.nodes.apply(&mut cluster.nodes);
         let policies = std::mem::replace(&mut self.policies, cluster.policies.clone());
@@ -346,13 +353,13 @@ const FIX: &str = "make it smaller, or remove other objects from its namespace; 
     lists the limits";
 
 impl Cluster {
-    /// Returns an entry for each Node that has another's VTEP MAC, and for each that has another's
-    /// podCIDR.
+    /// Returns an entry for each VTEP address, VTEP MAC and podCIDR that a Node has copied.
     pub fn refused_nodes(&self) -> impl Iterator<Item = String> {
         self.nodes.iter().flat_map(|(name, it)| {
+            let address = (it.has_copied_address).then(|| vtep_address_refusal(name, it));
             let mac = it.has_copied_mac.then(|| mac_refusal(name, it));
             let prefix = (it.has_copied_prefix).then(|| pod_cidr_refusal(name, it));
-            mac.into_iter().chain(prefix)
+            [address, mac, prefix].into_iter().flatten()
         })
     }
 

@@ -1,5 +1,5 @@
-//! Leaves a VTEP MAC or a podCIDR to the first Node that has it, although an older Node can be edited
-//! to claim it too.
+//! Leaves a VTEP address, a VTEP MAC or a podCIDR to the first Node that has it, although an older
+//! Node can be edited to claim it too.
 //!
 //! The kernel's FDB maps a MAC to one VTEP, so only one of two nodes with that MAC can have routes.
 
@@ -11,15 +11,15 @@ use viaduct_ir::changes;
 
 use crate::node::Node;
 use crate::object::Objects;
-use crate::vtep::format_mac;
+use crate::vtep::{Vtep, format_mac};
 
 /// Returns whether an entry of a claim list belongs to [`NodeClaims::held`].
 pub(super) fn is_held_entry(entry: &str) -> bool {
-    entry.starts_with("MAC ") || entry.starts_with("CIDR ")
+    matches!(entry.split_once(' '), Some(("IP" | "MAC" | "CIDR", _)))
 }
 
-/// Returns the entry of a claim list that refuses a Node's VTEP MACs. Like the next one, it names the
-/// claim, so that a stale list does not refuse the Node's next claim.
+/// Returns the entry of a claim list that refuses a Node's VTEP MACs. It includes them, so that a
+/// stale list does not refuse the Node's next MACs.
 pub(super) fn mac_refusal(name: &str, node: &Node) -> String {
     let macs = node
         .vtep
@@ -28,20 +28,36 @@ pub(super) fn mac_refusal(name: &str, node: &Node) -> String {
     format!("Node {name} MAC {}", macs.unwrap_or_default().join(","))
 }
 
+pub(super) fn vtep_address_refusal(name: &str, node: &Node) -> String {
+    let addresses = node.vtep.iter().flat_map(|it| &it.addresses);
+    let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
+    format!("Node {name} IP {}", addresses.join(","))
+}
+
 pub(super) fn pod_cidr_refusal(name: &str, node: &Node) -> String {
     let prefixes: Vec<_> = node.prefixes.iter().map(ToString::to_string).collect();
     format!("Node {name} {}", prefixes.join(","))
 }
 
-/// Sets [`Node::has_copied_mac`] and [`Node::has_copied_prefix`] in successive snapshots of the
-/// Nodes.
+fn address_claims(vtep: &Vtep) -> Vec<String> {
+    vtep.addresses.iter().map(|it| format!("IP {it}")).collect()
+}
+
+fn mac_claims(vtep: &Vtep) -> Vec<String> {
+    let claim = |(family, mac)| format!("MAC {} {family} {}", vtep.vni, format_mac(mac));
+    [("IPv4", vtep.mac), ("IPv6", vtep.mac6)].map(claim).into()
+}
+
+/// Sets [`Node::has_copied_address`], [`Node::has_copied_mac`] and [`Node::has_copied_prefix`] in
+/// successive snapshots of the Nodes.
 #[derive(Debug, Default)]
 pub(super) struct NodeClaims {
     input: Objects<String, Node>,
     output: Objects<String, Node>,
-    mac_copiers: BTreeSet<String>,
-    prefix_copiers: BTreeSet<String>,
-    /// `MAC VNI FAMILY ADDRESS NODE` and `CIDR PREFIX NODE` for each claim and its holder.
+    /// The Nodes that have another's address, MAC and podCIDR.
+    copiers: [BTreeSet<String>; 3],
+    /// `IP ADDRESS NODE`, `MAC VNI FAMILY ADDRESS NODE` and `CIDR PREFIX NODE` for each claim and
+    /// its holder.
     pub(super) held: BTreeSet<String>,
     /// The Node that loses a tie between two claims that are not held.
     pub(super) new_node: Option<String>,
@@ -52,16 +68,22 @@ impl NodeClaims {
         let before = std::mem::replace(&mut self.input, nodes.clone());
         let claims = |node: Option<&Arc<Node>>| {
             let node = node?;
-            let macs = node.vtep.as_ref().map(|it| (it.vni, it.mac, it.mac6));
-            Some((macs, node.prefixes.clone(), node.created))
+            let vtep = node.vtep.as_ref();
+            let vtep = vtep.map(|it| (it.addresses.clone(), it.vni, it.mac, it.mac6));
+            Some((vtep, node.prefixes.clone(), node.created))
         };
         let mut changed: Vec<_> = changes(&before, nodes).map(|it| it.0.clone()).collect();
         if changes(&before, nodes).any(|(_, old, new)| claims(old) != claims(new)) {
             let held = std::mem::take(&mut self.held);
-            let (macs, prefixes) = (self.decide_macs(&held), self.decide_prefixes(&held));
-            changed.extend(macs.symmetric_difference(&self.mac_copiers).cloned());
-            changed.extend(prefixes.symmetric_difference(&self.prefix_copiers).cloned());
-            (self.mac_copiers, self.prefix_copiers) = (macs, prefixes);
+            let copiers = [
+                self.decide_vteps(&held, address_claims, |it| it.has_copied_address),
+                self.decide_vteps(&held, mac_claims, |it| it.has_copied_mac),
+                self.decide_prefixes(&held),
+            ];
+            for (old, new) in self.copiers.iter().zip(&copiers) {
+                changed.extend(old.symmetric_difference(new).cloned());
+            }
+            self.copiers = copiers;
         }
         for name in changed {
             match nodes.get(&name).map(|it| self.marked(&name, it)) {
@@ -74,10 +96,19 @@ impl NodeClaims {
 
     fn marked(&self, name: &str, node: &Arc<Node>) -> Arc<Node> {
         let mut node = Arc::clone(node);
-        let marks = [&self.mac_copiers, &self.prefix_copiers].map(|it| it.contains(name));
-        if [node.has_copied_mac, node.has_copied_prefix] != marks {
+        let marks = self.copiers.each_ref().map(|it| it.contains(name));
+        if [
+            node.has_copied_address,
+            node.has_copied_mac,
+            node.has_copied_prefix,
+        ] != marks
+        {
             let node = Arc::make_mut(&mut node);
-            [node.has_copied_mac, node.has_copied_prefix] = marks;
+            [
+                node.has_copied_address,
+                node.has_copied_mac,
+                node.has_copied_prefix,
+            ] = marks;
         }
         node
     }
@@ -86,30 +117,35 @@ impl NodeClaims {
         (node.created, self.new_node.as_deref() == Some(name))
     }
 
-    /// Records the holder of each MAC, given those that were `held`. Returns the other claimants.
-    fn decide_macs(&mut self, held: &BTreeSet<String>) -> BTreeSet<String> {
+    /// Records the holder of each address or MAC, given those that were `held`. Returns the other
+    /// claimants.
+    fn decide_vteps(
+        &mut self,
+        held: &BTreeSet<String>,
+        claims_of: fn(&Vtep) -> Vec<String>,
+        is_marked: fn(&Node) -> bool,
+    ) -> BTreeSet<String> {
         let mut claims = Vec::new();
         for (name, node) in &self.input {
-            let Some(vtep) = &node.vtep else { continue };
-            for (family, mac) in [("IPv4", vtep.mac), ("IPv6", vtep.mac6)] {
-                let mac = format!("MAC {} {family} {}", vtep.vni, format_mac(mac));
-                let is_new = !held.contains(&format!("{mac} {name}"));
+            for claim in node.vtep.iter().flat_map(claims_of) {
+                let is_new = !held.contains(&format!("{claim} {name}"));
                 // A Node from the cache has the previous agent's decision.
-                let rank = (is_new, node.has_copied_mac, self.age(name, node));
-                claims.push((mac, rank, name));
+                let rank = (is_new, is_marked(node), self.age(name, node));
+                claims.push((claim, rank, name));
             }
         }
         claims.sort_unstable();
+        claims.dedup();
         let mut copiers = BTreeSet::new();
         for claimants in claims.chunk_by(|(one, ..), (other, ..)| one == other) {
-            let (mac, _, holder) = &claimants[0];
-            self.held.insert(format!("{mac} {holder}"));
+            let (claim, _, holder) = &claimants[0];
+            self.held.insert(format!("{claim} {holder}"));
             copiers.extend(claimants[1..].iter().map(|(.., name)| String::clone(name)));
         }
         copiers
     }
 
-    /// Like [`Self::decide_macs`], for podCIDRs, which conflict if they overlap.
+    /// Like [`Self::decide_vteps`], for podCIDRs, which conflict if they overlap.
     fn decide_prefixes(&mut self, held: &BTreeSet<String>) -> BTreeSet<String> {
         let mut claims = Vec::new();
         for (name, node) in &self.input {
@@ -141,12 +177,15 @@ impl NodeClaims {
 mod tests {
     use crate::{Admission, Cluster, Node, VTEP_ANNOTATION, Vtep, claim_list};
 
-    /// Returns the Nodes `old` and `young`, which have the same MAC.
-    fn cluster() -> Cluster {
-        let vtep = r#"{"addresses":["192.0.2.1"],"vni":1,"mac":"02:00:00:00:00:01"}"#;
-        let annotations = [(VTEP_ANNOTATION.to_owned(), vtep.to_owned())].into();
+    /// Returns the Nodes `old` and `young`, with these last bytes in their addresses and MACs.
+    fn cluster_with(addresses: [u8; 2], macs: [u8; 2]) -> Cluster {
         let mut cluster = Cluster::default();
-        for (name, created) in [("old", 1), ("young", 2)] {
+        for (index, (name, created)) in [("old", 1), ("young", 2)].into_iter().enumerate() {
+            let (ip, mac) = (addresses[index], macs[index]);
+            let vtep = format!(
+                r#"{{"addresses":["192.0.2.{ip}"],"vni":1,"mac":"02:00:00:00:00:0{mac}"}}"#
+            );
+            let annotations = [(VTEP_ANNOTATION.to_owned(), vtep)].into();
             let node = Node {
                 created,
                 vtep: Vtep::from_annotations(&annotations, &mut Vec::new()),
@@ -155,6 +194,26 @@ mod tests {
             cluster.nodes.insert(name.to_owned(), node.into());
         }
         cluster
+    }
+
+    /// Returns two Nodes that have the same MAC.
+    fn cluster() -> Cluster {
+        cluster_with([1, 2], [1, 1])
+    }
+
+    #[test]
+    fn the_first_node_keeps_a_vtep_address() {
+        let fixture = include_str!("../../../../tests/compat/version-1-addresses.refused");
+        for kind in ["IP ", "Node "] {
+            let (mut cluster, mut admission) = (cluster_with([2, 2], [1, 2]), Admission::default());
+            let mut listed = claim_list::decode(fixture);
+            listed.retain(|it| it.starts_with(kind));
+            admission.follow(&cluster, &listed);
+            admission.apply(&mut cluster);
+            let held = admission.held_by_nodes().filter(|it| it.starts_with("IP "));
+            let written = held.chain(cluster.refused_nodes()).collect();
+            assert_eq!(claim_list::encode(&written), fixture, "{kind}");
+        }
     }
 
     #[test]
@@ -168,7 +227,10 @@ mod tests {
             let listed = entries.iter().filter(|it| it.starts_with(kind));
             admission.follow(&cluster, &listed.cloned().collect());
             admission.apply(&mut cluster);
-            let written = admission.held_by_nodes().chain(cluster.refused_nodes());
+            let held = admission
+                .held_by_nodes()
+                .filter(|it| !it.starts_with("IP "));
+            let written = held.chain(cluster.refused_nodes());
             let written = written.chain(["tenant/*".to_owned()]).collect();
             assert_eq!(claim_list::encode(&written), fixture, "{kind}");
         }

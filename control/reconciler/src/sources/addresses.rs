@@ -5,12 +5,13 @@
 //! allowlist permits them. If several nodes claim one address, these criteria decide, in order:
 //!
 //! 1. The node's own allowlist contains the address.
-//! 2. Its Node object is ready, or it meets criterion 4. A dead Node may outlive its machine.
-//! 3. It is the node's gossip address rather than an additional one.
-//! 4. The node is reachable, and its datagrams come from that address.
-//! 5. The node has the oldest prefix claim.
+//! 2. Its Node object is ready, or it meets criterion 5. A dead Node may outlive its machine.
+//! 3. Its Node object had the address first, or it meets criterion 5.
+//! 4. It is the node's gossip address rather than an additional one.
+//! 5. The node is reachable, and its datagrams come from that address.
+//! 6. The node has the oldest prefix claim.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use viaduct_config::derive_vtep_mac;
@@ -52,7 +53,7 @@ impl NetworkMember<'_> {
 
 /// The sort key that ranks nodes that claim the same address. The node with the lowest key gets the
 /// address.
-type AddressRank<'a> = (bool, bool, bool, bool, u64, &'a str);
+type AddressRank<'a> = (bool, bool, bool, bool, bool, u64, &'a str);
 
 /// Returns the timestamp of the oldest claim that `node` has made to a prefix, or `u64::MAX` if the
 /// node claims no prefix.
@@ -333,10 +334,8 @@ impl<'a> Merger<'a> {
         allowed: &Allowlist<'_>,
     ) -> BTreeMap<IpAddr, usize> {
         let sources = self.sources;
-        let not_ready: BTreeSet<&str> = (sources.cluster.iter().flatten())
-            .filter(|node| node.ready == Some(false))
-            .map(|node| &*node.name)
-            .collect();
+        let listed = sources.cluster.iter().flatten();
+        let listed: BTreeMap<_, _> = listed.map(|it| (&*it.name, it)).collect();
         let mut claims: BTreeMap<IpAddr, Vec<(AddressRank<'_>, usize)>> = BTreeMap::new();
         for (index, node) in sources.announced.iter().enumerate() {
             let Some((gossip, vteps)) = node.addresses() else {
@@ -358,9 +357,11 @@ impl<'a> Merger<'a> {
                     continue;
                 }
                 let direct = node.reachable && node.last_source_ip == Some(address);
+                let object = listed.get(name).filter(|_| !direct);
                 let rank = (
                     !allowed.grants_address(name, address),
-                    not_ready.contains(name) && !direct,
+                    object.is_some_and(|it| it.ready == Some(false)),
+                    object.is_some_and(|it| it.has_copied_address),
                     address != gossip,
                     !direct,
                     oldest_claim(node),

@@ -27,6 +27,8 @@ pub struct ClusterNode {
     pub since: u64,
     /// Whether the Node's `Ready` condition is `True`. `None` if the condition is absent.
     pub ready: Option<bool>,
+    /// Whether another Node had one of this node's VTEP addresses first.
+    pub has_copied_address: bool,
     /// Whether another Node had one of this node's VTEP MACs first.
     pub has_copied_mac: bool,
     /// The node's podCIDRs, which are reserved for it.

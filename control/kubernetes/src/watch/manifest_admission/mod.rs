@@ -1,4 +1,4 @@
-//! Applies the size limits to manifests, and leaves VTEP MACs and podCIDRs to their holders.
+//! Applies the size limits to manifests, and leaves VTEPs and podCIDRs to their holders.
 //!
 //! Manifests do not show which of two claims came first, so the decisions are listed in
 //! `NODE.refused-objects`. With gossip, each refusal is also a vote. Where nodes disagree, all refuse

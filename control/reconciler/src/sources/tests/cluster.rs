@@ -11,6 +11,7 @@ fn cluster_node(name: &str, prefixes: &[&str], vtep: Option<u8>) -> ClusterNode 
         name: name.to_owned(),
         since: 7,
         ready: None,
+        has_copied_address: false,
         has_copied_mac: false,
         prefixes: nets(prefixes),
         addresses: vtep
