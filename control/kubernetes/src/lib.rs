@@ -43,12 +43,12 @@ pub use manifests::{
     decode_manifest, is_warning_effect,
 };
 pub use optional_api::OptionalApi;
-pub use refusals::RefusalFile;
+pub use refusals::{RefusalFile, RefusalVotes, Votes};
 pub use state::ClusterState;
 pub use status::desired::{
     DesiredStatus, EventProblem, EventReason, GatewayUpdates, GatewayWriteTarget, LbStatusUpdates,
 };
 pub use watch::{
-    ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, RefusalVotes, Votes, WatchError,
-    WatchOptions, WatchScope, WebScope, read_cluster_cache, watch, watch_api_servers,
+    ApiAccess, ClusterCacheFile, ObjectSource, PolicyUse, WatchError, WatchOptions, WatchScope,
+    WebScope, read_cluster_cache, watch, watch_api_servers,
 };

@@ -1,11 +1,23 @@
 //! A state file that lists refused claims, so that a restart or a reboot does not decide them again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
 use viaduct_model::claim_list;
 use viaduct_mounts::state_files;
+
+/// The number of nodes that refuse a claim. One that has seen the order outranks all guesses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Votes {
+    /// The nodes that had the other claim first, or have learned the order from one that did.
+    pub seen: usize,
+    /// The nodes that found both claims at their first start.
+    pub guessed: usize,
+}
+
+/// The votes on each refusal, by the FNV-1a hash of its entry.
+pub type RefusalVotes = BTreeMap<u64, Votes>;
 
 /// A set of refused claims. The default has no file.
 #[derive(Debug, Default)]

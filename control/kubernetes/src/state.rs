@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use viaduct_model::{Cluster, Problem};
 
-use crate::watch::RefusalVotes;
+use crate::refusals::RefusalVotes;
 
 /// A snapshot of the cluster's objects. It also records the health of the API servers or manifest
 /// files that supply the objects.

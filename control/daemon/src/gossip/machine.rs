@@ -16,11 +16,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{LinkAddr, SockaddrStorage};
+use viaduct_config::Config;
 use viaduct_encap::MacAddr;
+use viaduct_model::Cluster;
 use viaduct_mounts::state_files;
 use viaduct_reconciler::StatusHandle;
 
-use crate::orchestrator::Inputs;
 use crate::state::merge::allowed_gossip_addresses;
 
 /// The file's first line. Each further line has a MAC or an IP address.
@@ -37,10 +38,13 @@ pub(crate) struct MachineCheck {
 }
 
 impl MachineCheck {
-    /// Runs the check, if the underlay exists.
-    pub(crate) fn start(inputs: &Inputs, underlay: &str) -> anyhow::Result<Self> {
-        let config = inputs.desired.config();
-        let cluster = inputs.cluster.as_ref().map(|it| &*it.cluster);
+    /// Runs the check, if the `underlay` exists. `ips` are its addresses.
+    pub(crate) fn start(
+        config: &Config,
+        cluster: Option<&Cluster>,
+        underlay: &str,
+        ips: &[IpAddr],
+    ) -> anyhow::Result<Self> {
         let node = &config.node.name;
         // A Node object says which machine has the name.
         let has_node = config.has_api_servers()
@@ -53,7 +57,7 @@ impl MachineCheck {
             underlay: underlay.to_owned(),
         };
         if !this.has_passed() {
-            this.try_to_pass(&inputs.underlay.iter().collect::<Vec<_>>())?;
+            this.try_to_pass(ips)?;
         }
         Ok(this)
     }

@@ -22,6 +22,13 @@ use crate::kubernetes::cluster::{ClusterWatch, with_bootstrap_hint};
 use crate::orchestrator::{InitialState, Inputs, NodePlan};
 use crate::state::desired::DesiredState;
 
+/// Checks that this node's state is no copy of another machine's.
+pub(super) fn check_machine(inputs: &Inputs, underlay: &str) -> anyhow::Result<MachineCheck> {
+    let cluster = inputs.cluster.as_ref().map(|it| &*it.cluster);
+    let ips: Vec<_> = inputs.underlay.iter().collect();
+    MachineCheck::start(inputs.desired.config(), cluster, underlay, &ips)
+}
+
 /// Fills in the parts of the configuration that come from the cluster. If there is no cached copy
 /// of the cluster's objects, this function first waits for the API servers. Otherwise the agent
 /// would start with an empty state, and would overwrite the Services and policies that still work

@@ -28,7 +28,7 @@ use viaduct_reconciler::{Agent, AgentHandle, StatusHandle, has_fallback, preview
 use viaduct_router::{Router, attached_program_ids, trim_heap};
 
 use self::datapath::{data_plane, finish_takeover, install_steering_filters, record_pin_ownership};
-use self::initial_state::{await_cluster, recover, start_encryption, start_gossip};
+use self::initial_state::{await_cluster, check_machine, recover, start_encryption, start_gossip};
 use self::shutdown::{
     abort_startup, announce_exit, apply_exit_policy, await_exit, end_resumed_sessions, exit_result,
     unless_stopped,
@@ -41,7 +41,6 @@ use crate::datapath::shared_router::SharedRouter;
 use crate::domains::DomainPolicies;
 use crate::encryption::EncryptionManager;
 use crate::features::{self, Features};
-use crate::gossip::machine::MachineCheck;
 use crate::gossip::refusals;
 use crate::health::health_checks;
 use crate::health::node_status::report_node_status;
@@ -196,7 +195,7 @@ async fn serve(
     let host = preview(&kernel, &options).await?;
     let mut inputs = Inputs::new(desired, host.addresses);
     inputs.set_cluster(cluster_state);
-    let machine = MachineCheck::start(&inputs, &options.underlay.name)?;
+    let machine = check_machine(&inputs, &options.underlay.name)?;
     record_pin_ownership(config);
     let encryption = EncryptionManager::new(config)?;
     let mut planner = Planner::load(config, features::planners(config));

@@ -23,13 +23,13 @@ use viaduct_model::{Admission, intern};
 pub use self::api_server::{ApiAccess, watch_api_servers};
 pub use self::cache::{CacheFile as ClusterCacheFile, read as read_cluster_cache};
 use self::manifest_admission::ManifestAdmission;
-pub use self::manifest_admission::{RefusalVotes, Votes};
 pub(crate) use self::reflector::Watchable;
 pub use self::scope::{PolicyUse, WatchScope, WebScope};
 use crate::client::counters::ApiCounters;
 use crate::client::servers::ApiServerConfig;
 use crate::manifests::{ManifestConsumer, ManifestDirectory, Manifests};
 use crate::optional_api::OptionalApi;
+use crate::refusals::RefusalVotes;
 use crate::state::ClusterState;
 use crate::status::desired::DesiredStatus;
 

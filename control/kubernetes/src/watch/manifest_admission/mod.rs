@@ -13,20 +13,8 @@ use fnv::FnvHasher;
 use viaduct_model::{Admission, Cluster};
 
 use crate::manifests::ManifestDirectory;
-use crate::refusals::RefusalFile;
+use crate::refusals::{RefusalFile, RefusalVotes, Votes};
 use crate::state::ClusterState;
-
-/// The number of nodes that refuse a claim. One that has seen the order outranks all guesses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Votes {
-    /// The nodes that had the other claim first, or have learned the order from one that did.
-    pub seen: usize,
-    /// The nodes that found both claims at their first start.
-    pub guessed: usize,
-}
-
-/// The votes on each refusal, by the FNV-1a hash of its entry.
-pub type RefusalVotes = BTreeMap<u64, Votes>;
 
 /// The number of refusals on which a node votes. They fill 15 of a gossip record's 256 parts.
 const MAX_VOTES: usize = 500;
