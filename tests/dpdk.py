@@ -91,7 +91,7 @@ class DpdkCluster(ViaductCluster):
             self.echo(SIZES, timeout=10)
         after, total = self.memif(), FLOWS * len(SIZES)
         counts = {it: after[it] - before[it] for it in ("rx_packets", "rx_ordinary", "tx_packets", "tx_ordinary")}
-        ordinary = max(counts["rx_ordinary"], counts["tx_ordinary"] if "af_xdp" in self.settings else 0)
+        ordinary = max(counts["rx_ordinary"], counts["tx_ordinary"])
         if min(counts["rx_packets"], counts["tx_packets"]) < total or ordinary > total / 2:
             fail(f"{title}: the counters of {total} round trips are {counts}")
         if sorted(after["rx_workers"]) != sorted([0, 1] * (queues // 2)):

@@ -11,7 +11,7 @@
 //   flow/        the flow table, and its exchange with nftables and the agent
 //   policy/      network policy evaluation, and the interlock
 //   services/    socket load balancing, NodePorts, UDP Services and NAT offload
-//   workers/     the steering filter, upcalls, heartbeats and memif
+//   workers/     the steering filter, upcalls, heartbeats, leases and memif
 //   monitor/     counters, flow accounting and packet capture
 //   dsr/         direct server return
 //   encryption/  steering through WireGuard, and dropping packets that would evade it

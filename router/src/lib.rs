@@ -32,6 +32,7 @@ mod flow_cache;
 mod flow_tuple;
 mod forward;
 mod frame;
+mod leases;
 pub mod memif;
 #[cfg(test)]
 #[path = "../../tests/common/needs.rs"]

@@ -1,4 +1,4 @@
-//! Tests the XDP programs' shortcut for established flows (`router/bpf/xdp/xdp_known_flows.h`).
+//! Tests the XDP programs' shortcut for established flows (`router/bpf/workers/lease.h`).
 
 use std::thread::sleep;
 use std::time::Duration;

@@ -10,6 +10,7 @@ mod fragments;
 mod generic_xdp;
 mod handover;
 mod known_flows;
+mod leases;
 mod mode;
 mod nic_options;
 mod parts;

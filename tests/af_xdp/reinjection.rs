@@ -1,5 +1,5 @@
 //! Tests that a packet for the kernel does not overtake those that wait for a worker
-//! (`router/bpf/workers/admission.h`).
+//! (`router/bpf/workers/lease.h`).
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, UdpSocket};

@@ -18,6 +18,7 @@ enum flow_action {
 	FLOW_NEEDS_CONNTRACK,
 	FLOW_NAT_REPLY, // it needs reverse NAT, and is counted under its tuple after that
 	FLOW_FOLLOWS, // it is allowed, but must not overtake the packets that a worker holds
+	FLOW_LEASED, // a worker evaluates and counts it (lease.h)
 };
 
 // The pod sets that contain a pod, with one bit per set (policy_rules.h).
@@ -58,13 +59,15 @@ struct scratch {
 		struct vtep_key vtep;
 		struct network_entry network;
 	} tunnel;
-	// For xdp_known_flows.h.
+	// For lease.h and admission.h.
 	struct {
-		__u32 src_id, vni; // the ingress interface, and its packet's network
+		__u32 ifindex; // the ingress interface, if tc may steer the packet; otherwise 0
+		bool is_reinjected, may_offer;
+		bool is_local; // whether `route_id` is the ID of an interface, or of a next hop
+		__u32 route_id;
+		__u32 src_id; // the ID of the ingress interface
 		__u32 slot; // of the worker's socket in `xsks`
-		__u8 stage; // for a flow that goes to the worker; 0 for memif
-		bool may_be_gso;
-	} xsk;
+	} lease;
 	__u16 interface_ids[INTERFACE_ID_HINTS]; // by ifindex (fib.h)
 	struct flow_ref ref; // for all other lookups, which are in the default network
 	struct flow_tuple tuple;
@@ -116,6 +119,19 @@ static __always_inline __u64 packet_time_ns(void)
 	const struct scratch *scratch = get_scratch();
 
 	return scratch ? scratch->now_ns : 0;
+}
+
+// Parses the frame at `offset` in an skb into `scratch->pkt`, like `parse_packet`.
+__noinline int parse_skb_frame(struct __sk_buff *skb, __u32 offset)
+{
+	struct ethhdr *eth = (void *)(long)skb->data + (offset & 0xff);
+	void *end = (void *)(long)skb->data_end;
+	struct scratch *scratch = get_scratch();
+
+	if (!scratch || (void *)(eth + 1) > end)
+		return false;
+	scratch->pkt = (struct packet_info){ .length = big_tcp_len(skb->len - offset) };
+	return parse_packet(eth, end, &scratch->pkt);
 }
 
 // Builds `scratch->tuple` from `scratch->pkt`, and returns it. `reverse` swaps the source and the

@@ -113,6 +113,7 @@ static __always_inline void end_flow(struct flow_entry *entry)
 	entry->has_nat = entry->direct_state = entry->real_port = entry->generation = 0;
 	entry->ends[0].state = entry->ends[1].state = END_SILENT;
 	entry->ends[0].alias_port = entry->ends[1].alias_port = 0;
+	entry->ends[0].lease = entry->ends[1].lease = 0;
 }
 
 static __always_inline void mark_share(struct flow_usage *usage, const struct flow_entry *marks)

@@ -44,7 +44,8 @@ struct flow_end {
 	__u8 handler; // of the last packet
 	// Hints for flow_handover.h. A release that leaves `stage` alone can share the table.
 	__u8 stage;
-	__u16 followers_left;
+	__u8 followers_left; // 0 stands for 256
+	__u8 lease; // a hint for lease.h
 };
 
 // The TCP state of a fast NodePort connection. Anyone can spoof its client, so it follows the

@@ -165,6 +165,7 @@ static __always_inline void reopen_flow(struct flow_entry *entry, const struct f
 	entry->generation = entry->in_ifindex = entry->out_ifindex = 0;
 	entry->ends[0].state = entry->ends[1].state = END_SILENT;
 	entry->ends[0].stage = entry->ends[1].stage = entry->is_bulk = 0;
+	entry->ends[0].lease = entry->ends[1].lease = 0;
 	entry->opened_ns = bpf_ktime_get_ns();
 }
 
@@ -202,6 +203,8 @@ static __always_inline void advance_flow(struct flow_entry *entry, const struct 
 	}
 	if (flags & TCP_RST) {
 		own->state = END_RESET;
+		// A worker would hide a challenge ACK.
+		other->lease = 0;
 	} else if (flags & TCP_SYN) {
 		if (own->state != END_OPEN)
 			own->state = END_SYN;

@@ -6,7 +6,7 @@
 #ifndef VIADUCT_FLOW_TRACK_H
 #define VIADUCT_FLOW_TRACK_H
 
-#include "../workers/flow_handover.h"
+#include "../workers/lease.h"
 #include "../policy/policy.h"
 #include "../monitor/trace.h"
 
@@ -35,6 +35,7 @@ static __always_inline void begin_packet(void)
 		scratch->flow.action = scratch->flow.handler = scratch->flow.has_nat = 0;
 	scratch->udp.is_second_pass = scratch->flow.is_nat_counted = false;
 	scratch->flow.is_fragmented_udp = false;
+	scratch->lease.ifindex = scratch->lease.is_reinjected = scratch->lease.may_offer = 0;
 }
 
 static __always_inline bool is_tracked(void)
@@ -254,6 +255,8 @@ static __always_inline enum flow_action track_and_count(struct scratch *scratch)
 	entry = open_if_new(entry, scratch);
 	if (!entry)
 		return handle_overflow(scratch);
+	if (has_memif && scratch->lease.ifindex && is_leased(entry, scratch) && steer_at_tc(entry, scratch))
+		return FLOW_LEASED;
 	if (entry->has_nat)
 		note_nat(entry, scratch);
 	if (entry->owner == OWNER_DNAT && entry->client == ref->end)
@@ -297,7 +300,7 @@ static __always_inline enum flow_action track_on_fast_path(struct scratch *scrat
 		evaluate_both_ends();
 		scratch->flow.action = finish_evaluation();
 	}
-	if (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt))
+	if (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt) && !is_steered(scratch))
 		scratch->flow.action = FLOW_NEEDS_CONNTRACK;
 	if (scratch->flow.leader >= STAGE_ON_WORKER && scratch->flow.action == FLOW_FORWARD &&
 	    follows_worker())

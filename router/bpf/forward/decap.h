@@ -180,6 +180,7 @@ static __always_inline bool validate_inner(struct decap_info *decap, struct scra
 	// Conntrack needs a node's TCP replies (steering.h).
 	if (!src_route.in_cluster && scratch->pkt.protocol == IPPROTO_TCP)
 		return false;
+	scratch->lease.may_offer &= !!src_route.in_cluster;
 	set_flow_origin(scratch, network->id, node_number(&decap->outer.saddr), decap->outer.vni,
 			HANDLER_FAST_PATH);
 	flags = src_route.in_cluster * TRACK_BETWEEN_PODS |

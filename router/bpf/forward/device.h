@@ -8,6 +8,9 @@
 #include "../base/maps.h"
 #include "../base/packet.h"
 
+// Must match router/fib/src/ids.rs.
+#define MAX_INTERFACES 4096
+
 // An attached interface. The socket of queue q is in slot `xsk_base` + q of `xsks`.
 struct device_entry {
 	__u32 xsk_base;

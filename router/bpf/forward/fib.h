@@ -16,8 +16,7 @@ volatile const __u32 has_fast_path = 1;
 // Set by the loader: 1 turns native routing on (native.h).
 volatile const __u32 native_routing = 0;
 
-// These limits must match router/fib/src/ids.rs.
-#define MAX_INTERFACES 4096
+// Must match router/fib/src/ids.rs.
 #define MAX_NEXT_HOPS 65536
 
 // The ID of the first configured network, which has a kernel fallback.
@@ -37,7 +36,8 @@ struct pod_interface {
 	__u8 forward_to; // 1: the fast path may forward packets to this interface
 	__u8 by_veth; // 1: the pod runs its own XDP program, so frames must cross the veth pair
 	__u8 policy_enforced; // 1: a network policy selects the pod (policy.h)
-	__u16 uses_workers; // 1: XDP sends the pod's known flows to the workers (xdp_known_flows.h)
+	__u8 uses_workers; // 1: XDP sends the interface's leased flows to the workers (lease.h)
+	__u8 has_memif; // 1: the flows to the pod are leased, also at tc
 	__u16 has_ingress_limit; // 1: frames must pass the qdisc of the veth's host end (bandwidth.h)
 };
 

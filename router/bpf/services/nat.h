@@ -235,23 +235,18 @@ __noinline int nat_to_pod(struct __sk_buff *skb, __u32 src_id, __u32 dst_id)
 
 // Parses an unencapsulated packet for this node into `scratch->pkt`. Returns false if the fast
 // path cannot NAT it.
-__noinline int parse_plain_packet(struct __sk_buff *skb)
+static __always_inline bool parse_plain_packet(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	struct ethhdr *eth;
-	void *end;
 
 	if (!scratch || skb->pkt_type != PACKET_HOST || skb->vlan_present)
 		return false;
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
-	eth = (void *)(long)skb->data;
-	end = (void *)(long)skb->data_end;
-	scratch->pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
-	if ((void *)(eth + 1) > end || !parse_packet(eth, end, &scratch->pkt))
+	if (!parse_skb_frame(skb, 0))
 		return false;
 	scratch->wire_len = measure_segments(&scratch->pkt, skb->gso_size);
 	// Ethernet padding can make the frame longer than the packet.
-	return skb->len >= sizeof(*eth) + scratch->pkt.length && scratch->pkt.ttl > 1 &&
+	return skb->len >= ETH_HLEN + scratch->pkt.length && scratch->pkt.ttl > 1 &&
 	       is_tcp_or_udp(&scratch->pkt);
 }
 

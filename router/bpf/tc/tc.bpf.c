@@ -13,16 +13,6 @@
 #include "tc_pod.h"
 #include "tc_underlay.h"
 
-// Returns a frame to its ingress interface. Only generic XDP runs on it again.
-static __always_inline int reinject(struct ethhdr *eth, __u32 ifindex)
-{
-	const struct device_entry *dev = bpf_map_lookup_elem(&devices, &ifindex);
-
-	if (dev && !dev->generic_xdp)
-		accept_reinjected(eth, dev);
-	return bpf_redirect(ifindex, BPF_F_INGRESS);
-}
-
 // Ingress of an upcall veth's host end. Redirects a worker's output to its egress interface.
 SEC("classifier")
 int viaduct_tc_upcall(struct __sk_buff *skb)
@@ -44,7 +34,7 @@ int viaduct_tc_upcall(struct __sk_buff *skb)
 	if (!interface || !interface->ifindex)
 		return to_tc_action(drop(OUTCOME_INTERFACE_GONE));
 	if (mac.flags == UPCALL_REINJECTED)
-		return reinject(eth, interface->ifindex);
+		return bpf_redirect(interface->ifindex, BPF_F_INGRESS);
 	copy_mac(eth->h_source, interface->gateway_mac);
 	if (interface_id == UNDERLAY_INTERFACE) {
 		if (capture_tx_enabled()) {

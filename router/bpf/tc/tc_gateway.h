@@ -118,11 +118,10 @@ __noinline int from_gateway_tunnel(struct __sk_buff *skb)
 	key = EGRESS_DEVICE_KEY + decap.outer.is_ipv6;
 	ifindex = bpf_map_lookup_elem(&overlays, &key);
 	pkt = &scratch->pkt;
-	*pkt = (struct packet_info){ .length = big_tcp_len(decap.outer.inner_frame_len) };
-	if (!ifindex || !parse_packet(decap.inner_eth, end, pkt) || !is_tcp_or_udp(pkt) ||
+	copy_mac((__u8 *)&mac, decap.inner_eth->h_dest);
+	if (!ifindex || !parse_skb_frame(skb, decap.outer_len) || !is_tcp_or_udp(pkt) ||
 	    decap.outer.inner_frame_len != ETH_HLEN + pkt->length)
 		return TC_ACT_UNSPEC;
-	copy_mac((__u8 *)&mac, decap.inner_eth->h_dest);
 	if (!may_tunnel_for_kernel() || !bpf_map_lookup_elem(&vteps, &decap.outer.dst) ||
 	    !is_valid_sender(&decap.outer, pkt, is_tag((__u8 *)&mac)) ||
 	    !can_skip_vxlan_device(skb, &decap, scratch) ||

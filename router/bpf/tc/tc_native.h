@@ -123,7 +123,7 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 	struct scratch *scratch = get_scratch();
 	const struct tunnel_path *peer;
 	struct route src_route, dst_route;
-	struct packet_info pkt = { .length = big_tcp_len(skb->len) };
+	struct packet_info *pkt;
 	struct interface_ref dst;
 	struct ethhdr *eth;
 	__u32 wire_len;
@@ -132,48 +132,48 @@ __noinline int native_from_underlay(struct __sk_buff *skb, __u32 mode)
 
 	if (!config || !scratch || skb->pkt_type == PACKET_OTHERHOST)
 		return TC_ACT_UNSPEC;
+	pkt = &scratch->pkt;
 	pull_headers(skb, headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	eth = (void *)(long)skb->data;
 	end = (void *)(long)skb->data_end;
-	if ((void *)(eth + 1) > end || !parse_addresses(eth, end, &pkt))
+	if ((void *)(eth + 1) > end || !parse_addresses(eth, end, pkt))
 		return TC_ACT_UNSPEC;
 	// The destination comes first, so that external clients do not fill the route cache.
-	dst_route = lookup_route(DEFAULT_NETWORK, config->vni, &pkt.daddr);
+	dst_route = lookup_route(DEFAULT_NETWORK, config->vni, &pkt->daddr);
 	if (dst_route.type != ROUTE_LOCAL && !dst_route.in_cluster)
 		return TC_ACT_UNSPEC;
-	src_route = lookup_route(DEFAULT_NETWORK, config->vni, &pkt.saddr);
+	src_route = lookup_route(DEFAULT_NETWORK, config->vni, &pkt->saddr);
 	if (src_route.type != ROUTE_REMOTE || !src_route.in_cluster ||
-	    (dst_route.type != ROUTE_LOCAL && is_own_vtep(&pkt.daddr, config->udp_port)))
+	    (dst_route.type != ROUTE_LOCAL && is_own_vtep(&pkt->daddr, config->udp_port)))
 		return TC_ACT_UNSPEC;
 	peer = bpf_map_lookup_elem(&native_peers, &src_route.id);
 	if (!peer || !peer->header_len || skb->pkt_type != PACKET_HOST ||
 	    !mac_equal(eth->h_source, peer->header + ETH_ALEN))
 		return to_tc_action(drop(OUTCOME_UNKNOWN_VTEP));
 
-	if (!parse_packet(eth, end, &pkt) || skb->len < ETH_HLEN + pkt.length)
+	if (!parse_skb_frame(skb, 0) || skb->len < ETH_HLEN + pkt->length)
 		return restore_tunnel(skb, src_route.id, skb->len - ETH_HLEN, mode);
-	if (is_probe(&pkt)) {
+	if (is_probe(pkt)) {
 		pull_headers(skb, MAX_HEADERS_LEN);
 		return handle_probe(skb, src_route.id, mode);
 	}
-	discount_damaged_rst(eth + 1, end, &pkt);
-	wire_len = measure_segments(&pkt, skb->gso_size);
+	discount_damaged_rst(eth + 1, end, pkt);
+	wire_len = measure_segments(pkt, skb->gso_size);
 	dst = lookup_interface(dst_route.id);
-	if (mode == MODE_OFF || dst_route.type != ROUTE_LOCAL || pkt.ttl <= 1 ||
+	if (mode == MODE_OFF || dst_route.type != ROUTE_LOCAL || pkt->ttl <= 1 ||
 	    !can_deliver(skb, dst.entry, wire_len, mode) ||
 	    (mode == MODE_MANAGED && flow_pending_on_upcall(skb, skb->ifindex)))
-		return restore_tunnel(skb, src_route.id, pkt.length, mode);
-	scratch->pkt = pkt;
+		return restore_tunnel(skb, src_route.id, pkt->length, mode);
 	set_flow_origin(scratch, DEFAULT_NETWORK, peer_node_number(peer), config->vni,
 			HANDLER_FAST_PATH);
 	if (track_on_fast_path(scratch, TRACK_BETWEEN_PODS | dst.entry->policy_enforced *
 								     TRACK_ENFORCED) != FLOW_FORWARD)
-		return restore_tunnel(skb, src_route.id, pkt.length, mode);
+		return restore_tunnel(skb, src_route.id, pkt->length, mode);
 	// The frame has no outer headers, like one from the host.
 	trace_begin_skb(skb, TRACE_FROM_HOST);
 	if (capture_enabled())
-		trace_set_flow(&pkt, scratch->flow.sender, config->vni);
-	ret = deliver(skb, &pkt, UNDERLAY_INTERFACE, &dst);
+		trace_set_flow(pkt, scratch->flow.sender, config->vni);
+	ret = deliver(skb, pkt, UNDERLAY_INTERFACE, &dst);
 	trace_report(HANDLER_FAST_PATH);
 	return ret;
 }

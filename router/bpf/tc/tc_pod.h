@@ -11,6 +11,7 @@
 #include "../services/nat_offload.h"
 #include "bandwidth.h"
 #include "tc_skb.h"
+#include "../workers/admission.h"
 #include "../workers/upcall.h"
 
 // Forwards a pod's packet that would otherwise go to the kernel, if its NAT is offloaded.
@@ -19,7 +20,7 @@ static __always_inline int nat_from_pod(struct __sk_buff *skb, struct scratch *s
 {
 	int ret = TC_ACT_UNSPEC;
 
-	if (!interface_allows_nat_offload(src->entry))
+	if (!interface_allows_nat_offload(src->entry) || is_steered(scratch))
 		return TC_ACT_UNSPEC;
 	if (scratch->flow.has_nat)
 		ret = nat_forward(skb, src->id, mode);
@@ -62,6 +63,7 @@ static __always_inline int fast_path_from_pod(struct __sk_buff *skb, __u32 ifind
 	// A redirect would lose an offloaded VLAN tag, or apply it to the outer frame.
 	if (!src.entry || !src.entry->forward_from || skb->vlan_present || (void *)(eth + 1) > end)
 		return TC_ACT_UNSPEC;
+	begin_leases(scratch, &src, skb);
 	pkt = &scratch->pkt;
 	*pkt = (struct packet_info){ .length = big_tcp_len(skb->len) };
 	if (!mac_equal(eth->h_source, src.entry->mac) ||
@@ -137,17 +139,19 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 	int ret = TC_ACT_UNSPEC;
 	enum verdict verdict;
 
+	begin_packet();
+	accept_reinjected(skb);
 	if (enforces_limits)
 		ret = limit_from_pod(skb);
 	if (ret != TC_ACT_UNSPEC)
 		return ret;
-	begin_packet();
 	mode = current_mode();
 	trace_begin_skb(skb, TRACE_FROM_POD);
 	if (mode == MODE_STANDALONE ||
 	    (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex)))
 		ret = fast_path_from_pod(skb, ifindex, mode);
 	if (ret != TC_ACT_UNSPEC) {
+		finish_leases();
 		trace_report_forwarded(skb);
 		return ret;
 	}

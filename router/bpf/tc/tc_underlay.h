@@ -13,6 +13,7 @@
 #include "tc_native.h"
 #include "../services/nodeport.h"
 #include "tc_tunnel.h"
+#include "../workers/admission.h"
 #include "../workers/upcall.h"
 
 // Additional results of `fast_path_from_underlay`.
@@ -88,6 +89,8 @@ static __always_inline int classify_nat_reply(struct __sk_buff *skb, const struc
 				decap->outer.vni, HANDLER_KERNEL);
 		flow_track(TRACK_BETWEEN_PODS | TRACK_FOR_NAT);
 	}
+	if (is_steered(scratch))
+		return TC_ACT_UNSPEC;
 	if (scratch->flow.has_nat)
 		return OFFLOADED_REPLY;
 	skb->mark = known_sender_mark;
@@ -101,10 +104,12 @@ __noinline int fast_path_from_underlay(struct __sk_buff *skb, enum fast_path_mod
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct decap_info decap = { .track_flags = has_7_3 || !skb->gso_size ? TRACK_FOR_NAT : 0 };
+	struct interface_ref src = lookup_interface(UNDERLAY_INTERFACE);
 	struct scratch *scratch = get_scratch();
 
-	if (!scratch)
+	if (!scratch || !src.entry)
 		return TC_ACT_UNSPEC;
+	begin_leases(scratch, &src, skb);
 	if (!parse_tunnel_packet(data, end, skb->len, skb->gso_size, &decap, scratch))
 		return decap.maybe_nat_reply ? classify_nat_reply(skb, &decap, scratch) : TC_ACT_UNSPEC;
 	if (!can_deliver(skb, decap.dst.entry, scratch->wire_len, mode))
@@ -220,37 +225,27 @@ __noinline int tc_steer_from_underlay(struct __sk_buff *skb)
 	return to_tc_action(verdict);
 }
 
-// Forwards a packet from the underlay on the fast path, or steers it.
-static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path_mode mode)
+// An additional result of `handle_udp`: the packet is unchanged, and has yet to be steered.
+#define NOT_FORWARDED (-12)
+
+// Forwards a UDP packet from the underlay on the fast path, if it is VXLAN.
+static __always_inline int handle_udp(struct __sk_buff *skb, enum fast_path_mode mode)
 {
 	__u32 ifindex = skb->ifindex;
 	int ret = TC_ACT_UNSPEC;
 	struct packet_view view;
 
-	// A VLAN on this interface is another network, and is left to the kernel.
-	if (!pop_priority_tags(skb))
-		return TC_ACT_UNSPEC;
-	if (native_routing) {
-		ret = native_from_underlay(skb, mode);
-		if (ret != TC_ACT_UNSPEC)
-			return ret;
-	}
-	// Anything but UDP is host traffic or comes from an external client, and needs no steering.
-	if (!may_be_vxlan(skb)) {
-		ret = nat_from_external(skb, mode);
-		if (ret != TC_ACT_UNSPEC)
-			return ret;
-		return bpf_map_lookup_elem(&devices, &ifindex) ? to_tc_action(pass()) : TC_ACT_UNSPEC;
-	}
 	pull_headers(skb, tunnel_headers_len((void *)(long)skb->data, (void *)(long)skb->data_end));
 	view = skb_view(skb, ifindex);
 	if (view.data + ETH_HLEN > view.end)
 		return TC_ACT_UNSPEC;
+	accept_reinjected(skb);
 	trace_begin_skb(skb, TRACE_UNDERLAY);
 	if ((mode == MODE_STANDALONE ||
 	     (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex))) &&
 	    is_for_this_host(skb, view.data))
 		ret = fast_path_from_underlay(skb, mode);
+	finish_leases();
 	if (has_nodeport && ret == NODEPORT_REPLY)
 		return forward_nodeport_reply(skb, mode);
 	if (ret == KERNEL_REPLY) {
@@ -266,9 +261,33 @@ static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path
 		trace_report(HANDLER_FAST_PATH);
 		return ret == VIA_VXLAN_DEVICE ? TC_ACT_UNSPEC : ret;
 	}
-	if (!is_tracked())
-		ret = nat_from_external(skb, mode);
-	return ret == TC_ACT_UNSPEC ? tc_steer_from_underlay(skb) : ret;
+	return NOT_FORWARDED;
+}
+
+// Forwards a packet from the underlay on the fast path, or steers it.
+static __always_inline int handle_underlay(struct __sk_buff *skb, enum fast_path_mode mode)
+{
+	__u32 ifindex = skb->ifindex;
+	int ret;
+
+	// A VLAN on this interface is another network, and is left to the kernel.
+	if (!pop_priority_tags(skb))
+		return TC_ACT_UNSPEC;
+	if (native_routing) {
+		ret = native_from_underlay(skb, mode);
+		if (ret != TC_ACT_UNSPEC)
+			return ret;
+	}
+	ret = may_be_vxlan(skb) ? handle_udp(skb, mode) : NOT_FORWARDED;
+	if (ret != NOT_FORWARDED)
+		return ret;
+	ret = is_tracked() ? TC_ACT_UNSPEC : nat_from_external(skb, mode);
+	if (ret != TC_ACT_UNSPEC)
+		return ret;
+	if (may_be_vxlan(skb))
+		return tc_steer_from_underlay(skb);
+	// Anything but UDP is host traffic or comes from an external client, and needs no steering.
+	return bpf_map_lookup_elem(&devices, &ifindex) ? to_tc_action(pass()) : TC_ACT_UNSPEC;
 }
 
 // Ingress of the underlay interface.

@@ -1,150 +1,49 @@
 // SPDX-License-Identifier: GPL-2.0 OR Apache-2.0 OR MIT
 //
-// Decides whether a worker may forward a packet that comes from XDP or from memif.
-//
-// A packet is admitted if the flow table has verified its sender, and has a current verdict and NAT
-// for it. The worker validates it as usual. Any other packet is left uncounted.
+// Decides whether a flow's sender, NAT and route allow a lease (lease.h).
 //
 // A worker applies DNAT before it routes a pod's packet, and reverse NAT after it has routed a
 // packet to a pod. A flow that needs both stays on the fast path.
-//
-// The kernel has to see a packet that revalidates its flow, a NATed FIN or RST, and the fragments
-// that conntrack reassembles. From XDP, such a packet waits in the worker's queue like the
-// rest of its flow. The worker then *reinjects* it: the packet arrives on its interface again, and
-// XDP passes it to the tc programs. A datagram needs all its fragments, so only the first one waits.
 #ifndef VIADUCT_ADMISSION_H
 #define VIADUCT_ADMISSION_H
 
 #include "../forward/fib.h"
 #include "../flow/flow_track.h"
 
-// Precedes a frame that is NATed, or that goes to a pod under a policy. No sender can spoof it,
-// because only IP is steered to the workers. Must match router/src/forward/admitted.rs.
-struct admission_header {
-	__be16 ports[2]; // after NAT, like the addresses
-	__u8 nat; // an `enum admission` minus ADMIT_ALLOWED
-	__u8 unused[7];
-	__be16 ethertype;
-	__u16 unused2;
-	__u64 saddr[2], daddr[2];
-};
-
+// Must match router/src/bpf/leases.rs.
 enum admission {
 	ADMIT_NONE,
-	ADMIT_NEEDS_RULES,
 	ADMIT_PLAIN,
-	// These need the header.
-	ADMIT_ALLOWED,
+	ADMIT_ALLOWED, // to a pod under a policy
 	ADMIT_DNAT,
 	ADMIT_REVERSE_NAT,
-	ADMIT_REINJECT,
 };
 
-// Returns the `enum admission` that a flow's NAT needs.
+static __always_inline const struct ip_addr *address_of_end(const struct flow_ref *ref, __u64 end)
+{
+	barrier_var(end);
+	return (const struct ip_addr *)&ref->key + (end & 1);
+}
+
+// Returns the `enum admission` that a flow's NAT needs, and sets `scratch->nat_tuple`.
 static __always_inline enum admission admit_nat(const struct flow_entry *entry,
 						struct scratch *scratch)
 {
-	const struct packet_info *pkt = &scratch->pkt;
-	bool from_pod = scratch->xsk.src_id != UNDERLAY_INTERFACE;
+	bool from_pod = scratch->lease.src_id != UNDERLAY_INTERFACE;
+	const struct flow_ref *ref = &scratch->flow.ref;
 
-	if (entry->has_nat != scratch->flow.ref.end + 1 ||
-	    (from_pod && entry->in_ifindex != scratch->flow.sender))
+	if (entry->has_nat != ref->end + 1 ||
+	    (from_pod ? entry->in_ifindex != scratch->flow.sender : !entry->is_reply))
 		return ADMIT_NONE;
 	scratch->nat_tuple = entry->nat_tuple;
-	scratch->nat.out_ifindex = entry->out_ifindex;
-	if (entry->is_reply)
-		return entry->counts_nat && addr_equal((void *)scratch->nat_tuple.daddr, &pkt->daddr) ?
-			       ADMIT_REVERSE_NAT :
+	if (!entry->is_reply)
+		return addr_equal((void *)scratch->nat_tuple.saddr, address_of_end(ref, ref->end)) ?
+			       ADMIT_DNAT :
 			       ADMIT_NONE;
-	return from_pod && addr_equal((void *)scratch->nat_tuple.saddr, &pkt->saddr) ? ADMIT_DNAT :
-										       ADMIT_NONE;
-}
-
-static __always_inline bool fits_path(const struct packet_info *pkt, __u32 hop_id)
-{
-	const struct next_hop *hop = bpf_map_lookup_elem(&next_hops, &hop_id);
-	const struct tunnel_path *path =
-		hop ? select_path(hop, hop_id, hop->path_count > 1 ? flow_hash(pkt) : 0) : 0;
-
-	return path && pkt->length <= path->inner_mtu;
-}
-
-// Checks that a worker may forward the packet to `scratch->nat_tuple.daddr`, and returns its
-// `enum admission`. A worker sends no ICMP errors for a policy's or a NATed flow, so the result for
-// a packet that is too big is ADMIT_REINJECT. `is_following` is set if a memif flow follows its
-// fragments, which only the fast path can end.
-static __always_inline enum admission admit_destination(struct scratch *scratch,
-							enum admission admission, bool from_memif,
-							bool is_following)
-{
-	const struct pod_interface *interface;
-	struct route route;
-
-	route = lookup_route(scratch->flow.ref.key.zone, scratch->xsk.vni,
-			     (void *)scratch->nat_tuple.daddr);
-	if (route.type == ROUTE_LOCAL) {
-		interface = lookup_interface(route.id).entry;
-		if (!interface || (is_following && interface->forward_to) ||
-		    !(interface->uses_workers ||
-		      (interface->forward_to && (from_memif || scratch->xsk.src_id != UNDERLAY_INTERFACE))))
-			return ADMIT_NONE;
-		scratch->flow.flags |= interface->policy_enforced * TRACK_ENFORCED;
-		if (scratch->pkt.length > interface->mtu)
-			return ADMIT_REINJECT;
-		if (admission == ADMIT_PLAIN)
-			return interface->policy_enforced ? ADMIT_ALLOWED : ADMIT_PLAIN;
-		return interface->ifindex == scratch->nat.out_ifindex ? admission : ADMIT_NONE;
-	}
-	if (route.type != ROUTE_REMOTE || !route.in_cluster || scratch->xsk.src_id == UNDERLAY_INTERFACE ||
-	    admission == ADMIT_REVERSE_NAT || is_following)
-		return ADMIT_NONE;
-	if (admission == ADMIT_PLAIN && !scratch->flow.flags && !from_memif)
-		return ADMIT_PLAIN;
-	interface = lookup_interface(UNDERLAY_INTERFACE).entry;
-	if (!interface || (admission == ADMIT_DNAT && interface->ifindex == scratch->nat.out_ifindex))
-		return ADMIT_NONE;
-	return fits_path(&scratch->pkt, route.id) ? admission : ADMIT_REINJECT;
-}
-
-// Like `check_verdict`, but leaves a verdict's age to `schedule_revalidation`.
-static __always_inline enum flow_action check_policies(struct flow_entry *entry,
-						       struct scratch *scratch, bool is_evaluated)
-{
-	bool is_allowed;
-
-	if (!(scratch->flow.flags & TRACK_ENFORCED))
-		return FLOW_FORWARD;
-	if (entry->has_nat)
-		is_allowed = entry->generation == current_ruleset_epoch();
-	else if (entry->owner != OWNER_FLOW_TABLE)
-		is_allowed = false;
-	else if (is_evaluated)
-		is_allowed = apply_evaluation(entry, scratch);
-	else
-		return check_verdict(entry, scratch);
-	return is_allowed ? FLOW_FORWARD : FLOW_NEEDS_VERDICT;
-}
-
-// Returns the `enum admission` of a packet whose flow depends on the kernel (revalidation.h).
-static __always_inline enum admission schedule_revalidation(struct flow_entry *entry,
-							    const struct scratch *scratch,
-							    enum admission admission)
-{
-	bool ends_nat = entry->has_nat && opens_or_closes(&scratch->pkt);
-	// As `probed_ns`, it is so old that the tc program sends the reinjected packet to the kernel.
-	__u64 probe_is_queued = entry->validated_ns + 1;
-
-	if (!ends_nat && is_fresh(entry, scratch))
-		return admission;
-	if (!scratch->xsk.stage || only_acknowledges(&scratch->pkt) ||
-	    is_older(entry->validated_ns, scratch->now_ns, OFFLOAD_EXPIRY))
-		return ADMIT_NONE;
-	if (ends_nat)
-		return ADMIT_REINJECT;
-	if (entry->probed_ns == probe_is_queued || may_skip_kernel(entry, scratch))
-		return admission;
-	entry->probed_ns = probe_is_queued;
-	return ADMIT_REINJECT;
+	return entry->counts_nat &&
+			       addr_equal((void *)scratch->nat_tuple.daddr, address_of_end(ref, ~ref->end)) ?
+		       ADMIT_REVERSE_NAT :
+		       ADMIT_NONE;
 }
 
 // Returns whether the kernel has no part in a flow. The table owns only TCP and UDP in the default
@@ -156,77 +55,100 @@ static __always_inline bool bypasses_kernel(const struct flow_entry *entry,
 	       (!entry->owner && (scratch->flow.ref.key.zone || !is_tcp_or_udp(&scratch->pkt)));
 }
 
-// Returns whether steering would leave a fragmented or oversized `scratch->pkt` to the kernel.
-static __always_inline bool kernel_reassembles(const struct flow_entry *entry,
-					       const struct scratch *scratch)
+// Returns the `enum admission` of the flow `scratch->flow.ref`, which arrives on the interface
+// `scratch->lease.src_id`. Sets the route in `scratch->lease`, and adds the destination to the flags.
+static __always_inline enum admission admit(struct flow_entry *entry, struct scratch *scratch,
+					    bool from_memif)
 {
-	return entry->has_nat || (scratch->flow.flags & TRACK_ENFORCED) ||
-	       (!scratch->flow.ref.key.zone && may_need_conntrack(&scratch->pkt));
-}
-
-// Returns the `enum admission` of `scratch->pkt`, and tracks the packet if it is admitted. `ctx`
-// and `is_gso` are NULL for a packet from memif.
-static __always_inline int admit(__u32 is_evaluated, struct xdp_md *ctx,
-				 bool (*is_gso)(struct xdp_md *))
-{
-	struct scratch *scratch = get_scratch();
-	struct flow_entry *entry = scratch ? lookup_packet_flow(scratch, &scratch->flow.ref) : 0;
+	const struct pod_interface *src = lookup_interface(scratch->lease.src_id).entry, *dst;
+	bool from_pod = scratch->lease.src_id != UNDERLAY_INTERFACE;
+	const struct flow_ref *ref = &scratch->flow.ref;
 	enum admission admission = ADMIT_NONE;
-	enum flow_action action;
-	struct flow_end *own;
+	struct route route;
 
-	if (!entry)
-		return ADMIT_NONE;
-	own = own_end(entry, &scratch->flow.ref);
-	if (own->state < END_OPEN || own->sender != scratch->flow.sender ||
-	    own->vni != scratch->flow.vni || has_lapsed(entry, scratch) ||
-	    (scratch->xsk.stage && !may_use_worker(entry, own, &scratch->pkt)) ||
-	    (is_gso && scratch->xsk.may_be_gso && is_gso(ctx)))
+	// The table has to see each packet of a closing connection.
+	if (!src || own_end(entry, ref)->state != END_OPEN || other_end(entry, ref)->state > END_OPEN)
 		return ADMIT_NONE;
 	if (entry->has_nat) {
 		admission = admit_nat(entry, scratch);
 	} else if (bypasses_kernel(entry, scratch)) {
-		__builtin_memcpy(scratch->nat_tuple.daddr, (__u64 *)&scratch->pkt.daddr, 16);
+		__builtin_memcpy(scratch->nat_tuple.daddr, (__u64 *)address_of_end(ref, ~ref->end), 16);
 		admission = ADMIT_PLAIN;
 	}
-	if (admission)
-		admission = admit_destination(scratch, admission, !is_gso,
-					      !is_gso && own->stage >= STAGE_FOLLOWING);
-	if (admission == ADMIT_REINJECT || (is_gso && scratch->pkt.is_fragment))
-		return is_gso && admission && scratch->pkt.protocol == IPPROTO_UDP &&
-				       kernel_reassembles(entry, scratch) ?
-			       ADMIT_REINJECT :
+	if (!admission)
+		return ADMIT_NONE;
+	route = lookup_route(ref->key.zone, scratch->flow.vni ?: src->vni,
+			     (void *)scratch->nat_tuple.daddr);
+	scratch->lease.is_local = route.type == ROUTE_LOCAL;
+	scratch->lease.route_id = route.id;
+	dst = lookup_interface(route.type == ROUTE_LOCAL ? route.id : UNDERLAY_INTERFACE).entry;
+	if (!dst)
+		return ADMIT_NONE;
+	if (route.type != ROUTE_LOCAL)
+		return route.type == ROUTE_REMOTE && route.in_cluster && from_pod &&
+				       (from_memif || src->uses_workers) && admission != ADMIT_REVERSE_NAT &&
+				       (admission == ADMIT_PLAIN || dst->ifindex != entry->out_ifindex) ?
+			       admission :
 			       ADMIT_NONE;
-	action = admission ? check_policies(entry, scratch, is_evaluated) : FLOW_NEEDS_VERDICT;
-	if (action != FLOW_FORWARD)
-		return action == FLOW_NEEDS_RULES ? ADMIT_NEEDS_RULES : ADMIT_NONE;
-	if (entry->has_nat || is_evaluated) {
-		admission = schedule_revalidation(entry, scratch, admission);
-		if (admission == ADMIT_NONE || admission == ADMIT_REINJECT)
-			return admission;
-	}
-
-	advance_flow(entry, &scratch->flow.ref, scratch);
-	own->handler = scratch->flow.handler = HANDLER_WORKERS;
-	scratch->flow.action = FLOW_FORWARD;
-	if (entry->owner != OWNER_DNAT)
-		count_in_flow(own, scratch->pkt.tcp_flags, 1, scratch->pkt.length);
-	if (admission == ADMIT_REVERSE_NAT)
-		count_nat_packet(entry, &scratch->pkt);
-	else if (admission != ADMIT_DNAT)
-		own->stage = scratch->xsk.stage;
-	return admission;
+	if (!(dst->uses_workers || dst->forward_to) ||
+	    !(from_memif || (src->uses_workers ? from_pod || dst->uses_workers || dst->has_memif :
+						 dst->has_memif && !src->has_memif)))
+		return ADMIT_NONE;
+	scratch->flow.flags |= dst->policy_enforced * TRACK_ENFORCED;
+	if (admission == ADMIT_PLAIN)
+		return dst->policy_enforced ? ADMIT_ALLOWED : ADMIT_PLAIN;
+	return dst->ifindex == entry->out_ifindex ? admission : ADMIT_NONE;
 }
 
-static __always_inline void write_admission_header(struct admission_header *header,
-						   const struct scratch *scratch, __u32 admission)
+// Makes the next packets of an admitted flow go to a worker.
+static __always_inline void mark_leased(struct flow_entry *entry, struct scratch *scratch)
 {
-	header->ports[0] = bpf_htons(scratch->nat_tuple.ports[0]);
-	header->ports[1] = bpf_htons(scratch->nat_tuple.ports[1]);
-	header->nat = admission - ADMIT_ALLOWED;
-	header->ethertype = bpf_htons(ETH_P_802_EX1);
-	__builtin_memcpy(header->saddr, scratch->nat_tuple.saddr, 16);
-	__builtin_memcpy(header->daddr, scratch->nat_tuple.daddr, 16);
+	own_end(entry, &scratch->flow.ref)->lease =
+		entry->has_nat || (scratch->flow.flags & TRACK_ENFORCED) ? LEASE_WITH_KERNEL : LEASE_PLAIN;
+}
+
+// Offers the tracked flow to the workers, if the fast path forwards it. A short connection gains
+// nothing from a worker, so TCP waits for a few segments. NAT may have changed `scratch->pkt`.
+__noinline int offer_flow(void)
+{
+	struct scratch *scratch = get_scratch();
+	struct flow_entry *entry;
+	struct flow_end *own;
+
+	if (!scratch || !can_lease(&scratch->pkt) || active_filter() ||
+	    (scratch->flow.has_nat ? scratch->flow.has_nat != NAT_LOADED :
+				     scratch->flow.action != FLOW_FORWARD))
+		return 0;
+	entry = lookup_entry(scratch, &scratch->flow.ref.key);
+	if (!entry || entry->is_bulk)
+		return 0;
+	own = own_end(entry, &scratch->flow.ref);
+	if (own->lease && own->lease <= LEASE_BACKOFF)
+		own->lease--;
+	if (!own->lease && (own->stage >= STAGE_READY || scratch->pkt.protocol != IPPROTO_TCP) &&
+	    admit(entry, scratch, false))
+		mark_leased(entry, scratch);
+	return 0;
+}
+
+// Prepares a tc program for the leases of a packet from `src`.
+static __always_inline void begin_leases(struct scratch *scratch, const struct interface_ref *src,
+					 const struct __sk_buff *skb)
+{
+	scratch->lease.src_id = src->id;
+	scratch->lease.may_offer = has_memif | src->entry->uses_workers;
+	// A decrypted packet has a priority, which a reinjection would lose.
+	if (has_memif && !src->entry->uses_workers && !scratch->lease.is_reinjected &&
+	    (src->id != UNDERLAY_INTERFACE || !skb->priority))
+		scratch->lease.ifindex = skb->ifindex;
+}
+
+static __always_inline void finish_leases(void)
+{
+	const struct scratch *scratch = get_scratch();
+
+	if (scratch && scratch->lease.may_offer)
+		offer_flow();
 }
 
 #endif

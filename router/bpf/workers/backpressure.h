@@ -15,7 +15,7 @@
 #ifndef VIADUCT_BACKPRESSURE_H
 #define VIADUCT_BACKPRESSURE_H
 
-#include "heartbeat.h"
+#include "upcall_slots.h"
 
 // Set by the loader. 0 makes XDP steer to every live worker.
 volatile const __u64 max_queue_wait_ns = 0;
@@ -46,16 +46,15 @@ static __always_inline void close_queue(struct worker_heartbeat *beat, struct qu
 	__sync_fetch_and_add(&beat->overflows, 1);
 }
 
-// Returns whether a worker is alive and keeps up with the socket in `slot`. Sets `scratch->xsk.slot`.
-__noinline int queue_is_open(__u32 worker, __u32 slot)
+// Returns whether a worker is alive and keeps up with the socket in `slot`. Sets `scratch->lease.slot`.
+static __always_inline bool queue_is_open(struct scratch *scratch, __u32 worker, __u32 slot)
 {
 	struct queue_credit *credit = bpf_map_lookup_elem(&queue_credits, &slot);
 	struct worker_heartbeat *beat = lookup_heartbeat(worker);
-	struct scratch *scratch = get_scratch();
 
-	if (!credit || !beat || !scratch)
+	if (!credit || !beat)
 		return false;
-	scratch->xsk.slot = slot;
+	scratch->lease.slot = slot;
 	if (!max_queue_wait_ns)
 		return heartbeat_is_fresh(beat);
 	if (beat->intake != INTAKE_OPEN)
@@ -73,26 +72,31 @@ __noinline int queue_is_open(__u32 worker, __u32 slot)
 	return false;
 }
 
-// Accounts for a packet that goes to the socket in `scratch->xsk.slot`. Without `frames`, it has
-// found no room.
-__noinline int charge_queue(__u32 worker, __u32 frames)
+// Returns a worker's upcall veth, if its queue is open.
+static __always_inline const struct upcall_entry *open_upcall_veth(struct scratch *scratch,
+								   __u32 worker)
 {
-	struct worker_heartbeat *beat = lookup_heartbeat(worker);
-	struct scratch *scratch = get_scratch();
-	struct queue_credit *credit;
+	const struct upcall_entry *veth = bpf_map_lookup_elem(&upcall_veths, &worker);
 
-	if (!max_queue_wait_ns || !beat || !scratch)
-		return 0;
-	credit = bpf_map_lookup_elem(&queue_credits, &scratch->xsk.slot);
-	if (!credit)
-		return 0;
-	if (!frames) {
-		close_queue(beat, credit, scratch->now_ns);
-		return 0;
-	}
+	return veth && queue_is_open(scratch, worker, veth->xsk_slot) &&
+			       bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ?
+		       veth :
+		       0;
+}
+
+// Accounts for a packet that goes to the socket in `scratch->lease.slot`. Without `frames`, it has
+// found no room.
+static __always_inline void charge_queue(struct scratch *scratch, __u32 worker, __u32 frames)
+{
+	struct queue_credit *credit = bpf_map_lookup_elem(&queue_credits, &scratch->lease.slot);
+	struct worker_heartbeat *beat = lookup_heartbeat(worker);
+
+	if (!max_queue_wait_ns || !beat || !credit)
+		return;
+	if (!frames)
+		return close_queue(beat, credit, scratch->now_ns);
 	__sync_fetch_and_add(&credit->used, frames);
 	note_waiting_packet(beat, scratch->now_ns);
-	return 0;
 }
 
 #endif

@@ -2,9 +2,8 @@
 //
 // Moves a flow between the fast path and a worker, without reordering it.
 //
-// In AF_XDP mode, a flow starts on the fast path, which queues nothing, so XDP can take it to a
-// worker at any time (xdp_known_flows.h). TCP waits for a few segments: a short connection gains
-// nothing from a worker.
+// A flow starts on the fast path, which queues nothing, so it can move to a worker at any time
+// (lease.h).
 //
 // A bulk flow returns to the fast path for good, in both directions. Its worker may still hold
 // packets, so the next ones become *followers*. They go to that worker through its upcall veth,
@@ -44,7 +43,7 @@ static __always_inline bool is_bulk_packet(const struct packet_info *pkt)
 		(pkt->tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST | TCP_PSH | TCP_ACK)) == TCP_ACK);
 }
 
-// Records a packet that XDP has not sent to a worker.
+// Records a packet that no lease covers.
 static __always_inline void advance_stage(struct flow_entry *entry, struct flow_end *own,
 					  const struct packet_info *pkt)
 {
@@ -52,13 +51,6 @@ static __always_inline void advance_stage(struct flow_entry *entry, struct flow_
 		entry->is_bulk = true;
 	if (own->stage < STAGE_READY && !pkt->is_pure_ack)
 		own->stage++;
-}
-
-static __always_inline bool may_use_worker(const struct flow_entry *entry,
-					   const struct flow_end *own, const struct packet_info *pkt)
-{
-	return !entry->is_bulk && !is_bulk_packet(pkt) && own->stage < STAGE_FOLLOWING &&
-	       (own->stage >= STAGE_READY || pkt->protocol != IPPROTO_TCP);
 }
 
 static __always_inline void count_followers(struct worker_heartbeat *beat,
@@ -100,7 +92,7 @@ __noinline int follows_worker(void)
 	__s32 waiting;
 	__u8 stage;
 
-	if (!entry)
+	if (!entry || scratch->lease.is_reinjected)
 		return false;
 	end = leading_end(entry, scratch);
 	scratch->flow.leader = stage = end->stage;
@@ -119,7 +111,7 @@ __noinline int follows_worker(void)
 		return false;
 	}
 	if (stage < STAGE_FOLLOWING) {
-		end->followers_left = MAX_FOLLOWERS;
+		end->followers_left = (__u8)MAX_FOLLOWERS;
 		end->stage = STAGE_FOLLOWING + stage % MAX_WORKERS;
 	}
 	return true;
@@ -154,7 +146,7 @@ __noinline int lead_with_fragment(__u32 worker)
 		own = own_end(entry, &scratch->flow.ref);
 		if (own->stage >= STAGE_ON_WORKER)
 			worker = own->stage;
-		own->followers_left = MAX_FOLLOWERS;
+		own->followers_left = (__u8)MAX_FOLLOWERS;
 		own->stage = STAGE_FOLLOWING + worker % MAX_WORKERS;
 	}
 	return scratch->fragment_worker = worker % MAX_WORKERS;

@@ -137,6 +137,12 @@ __noinline int select_zone(__u32 vni)
 	return true;
 }
 
+// Returns whether the packet goes to the worker `scratch->flow.leader`, even under a policy.
+static __always_inline bool has_leader(const struct scratch *scratch)
+{
+	return scratch->flow.action >= FLOW_FOLLOWS;
+}
+
 // Tracks a packet, unless the fast path has done so. Returns whether the packet has to go to the
 // kernel.
 static __always_inline bool track_steered(const struct packet_view *view, struct scratch *scratch,
@@ -170,12 +176,6 @@ static __always_inline bool track_steered(const struct packet_view *view, struct
 	// A worker would get a BIG TCP packet in segments. Neither case may open a node that fails closed.
 	return (scratch->flow.action == FLOW_NEEDS_CONNTRACK || pkt->length > 0xffff) &&
 	       (!fail_closed || worker_is_alive(0));
-}
-
-// Returns whether the packet is a follower, which goes to a worker even under a policy.
-static __always_inline bool is_follower(const struct scratch *scratch)
-{
-	return scratch->flow.action == FLOW_FOLLOWS;
 }
 
 // Steers a packet from the underlay. VXLAN to a local VTEP, for a local pod, goes to a worker.
@@ -242,12 +242,13 @@ static __always_inline enum verdict steer_from_underlay(const struct packet_view
 	__builtin_memcpy(inner_src.network, &vni, 4);
 	// Without masquerading, a node's replies to a pod use the tunnel. The requests go through the
 	// kernel, whose conntrack would take a TCP connection without replies for invalid.
-	is_local = (bpf_map_lookup_elem(&pods, &pod) || is_follower(scratch)) &&
+	is_local = (bpf_map_lookup_elem(&pods, &pod) || has_leader(scratch)) &&
 		   !(is_tcp && *has_kernel_fallback && !bpf_map_lookup_elem(&cluster, &inner_src));
 	scratch->flow.to_cluster = TRACK_BETWEEN_PODS;
 	if (track_steered(view, scratch, inner + 1, inner->h_proto, node_number(&scratch->origin.vtep),
 			  pod.vni, pod.vni, *has_kernel_fallback, is_local))
 		is_local = false;
+	is_local |= is_steered(scratch);
 	verdict = is_local ? upcall(view, dev) : VERDICT_PASS;
 	if (verdict != VERDICT_PASS)
 		return verdict;
@@ -304,12 +305,13 @@ static __always_inline enum verdict steer_from_pod(const struct packet_view *vie
 		__builtin_memcpy(dst.network, &vni, 4);
 		in_cluster = bpf_map_lookup_elem(&cluster, &dst);
 		to_worker = (in_cluster && *in_cluster && !dev->bypasses_workers) ||
-			    is_follower(scratch);
+			    has_leader(scratch);
 		if (!in_cluster)
 			scratch->flow.to_cluster = 0;
 		if (track_steered(view, scratch, ip4, ethertype, view->ifindex, 0, dev->vni,
 				  !dev->no_kernel_fallback, to_worker))
 			to_worker = false;
+		to_worker |= is_steered(scratch);
 		verdict = to_worker ? upcall(view, dev) : VERDICT_PASS;
 		if (verdict != VERDICT_PASS)
 			return verdict;

@@ -2,26 +2,14 @@
 //
 // The upcall veth: one veth pair per worker, between the tc programs and the worker's AF_XDP
 // socket. The source MAC of each frame holds the ID of its ingress or egress interface.
-//
-// Interfaces share the veth's slots by a quota per round. A round ends when the worker has received
-// everything that was queued when the round began. The queue therefore holds the packets of at most
-// two rounds, and must be large enough for them. Slots are not returned per packet, so a packet
-// that is lost on the way occupies its slot only until the round ends.
-//
-// Each interface that sent in this round or the previous one gets an equal share, and one share is
-// reserved for a new sender. An interface's first packet in a round is always admitted.
 #ifndef VIADUCT_UPCALL_H
 #define VIADUCT_UPCALL_H
 
 #include "../monitor/counters.h"
 #include "../forward/fib.h"
-#include "heartbeat.h"
 #include "steering.h"
+#include "upcall_slots.h"
 
-// Set by the loader: the length of the longest frame that a worker accepts.
-volatile const __u32 upcall_max_frame_len = 0;
-// The bytes of a packet that fit in one slot, which is a frame of the worker's UMEM.
-#define UPCALL_SLOT_LEN 1664
 // The longest headers of a segment that the kernel cuts from a GSO packet: both Ethernet headers,
 // outer IPv6, UDP, VXLAN, inner IPv6, and TCP with all options.
 #define MAX_SEGMENT_HEADERS_LEN (2 * ETH_HLEN + 40 + 8 + 8 + 40 + 60)
@@ -37,7 +25,8 @@ struct upcall_mac {
 #define UPCALL_OWN_MAC 1 // the original source MAC was the pod's own
 #define UPCALL_FOLLOWER 2 // see flow_handover.h
 #define UPCALL_AWAITED 4 // the follower or fragment is counted in `followers_queued`
-#define UPCALL_REINJECTED 8 // the ID is that of the ingress interface (admission.h)
+#define UPCALL_REINJECTED 8 // the ID is that of the ingress interface (lease.h)
+#define UPCALL_LEASED 16 // the worker has to admit and count the packet
 
 static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 {
@@ -47,91 +36,29 @@ static __always_inline bool is_upcall_mac(const struct upcall_mac *mac)
 	       mac->prefix[2] == prefix[2];
 }
 
-// Returns whether a worker has reinjected the frame, and then restores a pod's source MAC. A sender
-// that imitates such a frame only skips the workers.
-static __always_inline bool accept_reinjected(struct ethhdr *eth, const struct device_entry *dev)
+// A sender that imitates a reinjected frame only skips the workers.
+static __always_inline bool is_reinjected(const struct ethhdr *eth)
 {
 	const struct upcall_mac *mac = (void *)eth->h_source;
 
-	if (mac->flags != UPCALL_REINJECTED || !is_upcall_mac(mac))
-		return false;
-	if (dev->interface_id != UNDERLAY_INTERFACE)
+	return mac->flags == UPCALL_REINJECTED && is_upcall_mac(mac);
+}
+
+// Notes whether a worker has reinjected the frame, and then restores a pod's source MAC.
+__noinline int accept_reinjected(struct __sk_buff *skb)
+{
+	struct ethhdr *eth = (void *)(long)skb->data;
+	struct scratch *scratch = get_scratch();
+	const struct device_entry *dev;
+	__u32 ifindex = skb->ifindex;
+
+	if (!scratch || (void *)(eth + 1) > (void *)(long)skb->data_end || !is_reinjected(eth))
+		return 0;
+	scratch->lease.is_reinjected = true;
+	dev = bpf_map_lookup_elem(&devices, &ifindex);
+	if (dev && dev->interface_id != UNDERLAY_INTERFACE)
 		copy_mac(eth->h_source, dev->mac);
-	return true;
-}
-
-struct upcall_entry {
-	__u32 ifindex; // of the veth's host end
-	__u32 xsk_slot; // of the worker's socket in `xsks`
-	__u32 slots_per_round;
-};
-
-// Keyed by worker.
-DEFINE_MAP(upcall_veths, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, struct upcall_entry);
-
-// Maps the ifindex of a veth's worker end, in its own network namespace, to the slot in `xsks`.
-DEFINE_MAP(upcall_slots, BPF_MAP_TYPE_HASH, MAX_WORKERS, __u32, __u32);
-
-// The slots used in one round. Each packet or GSO segment uses one, or more if it is jumbo.
-struct slot_usage {
-	__u32 round;
-	__u32 slots;
-};
-
-// The usage of one upcall veth by all interfaces. All CPUs write it, so it fills a cache line.
-struct upcall_usage {
-	struct slot_usage total;
-	__u32 shares; // held by the interfaces that have sent in this round
-	__u32 previous_shares; // the same count for the previous round
-	__u64 pad[6];
-};
-
-// Indexed by worker.
-DEFINE_ARRAY(upcall_usage, MAX_WORKERS, struct upcall_usage);
-// Indexed by worker * MAX_INTERFACES + interface ID. The loader sizes it for the actual number of
-// workers.
-DEFINE_ARRAY(upcall_shares, MAX_WORKERS * MAX_INTERFACES, struct slot_usage);
-
-// Resets the usage if a new round has begun. CPUs that race here may lose some of their counts.
-static __always_inline void advance_round(struct upcall_usage *usage, __u32 round)
-{
-	__u32 last = usage->total.round;
-
-	if (last == round)
-		return;
-	usage->previous_shares = last + 1 == round ? usage->shares : 0;
-	usage->shares = 0;
-	usage->total.slots = 0;
-	usage->total.round = round;
-}
-
-// Charges `slots` to an interface. Returns false if its quota is used up. A GSO packet may
-// overdraw the quota, or it would never find enough slots on a busy veth. The underlay gets two
-// shares, because it receives for many pods.
-static __always_inline bool reserve_slots(const struct upcall_entry *veth, __u32 worker,
-					  __u32 round, __u32 interface_id, __u32 slots)
-{
-	__u32 key = worker * MAX_INTERFACES + interface_id, shares = interface_id ? 1 : 2, all_shares;
-	struct upcall_usage *usage = bpf_map_lookup_elem(&upcall_usage, &worker);
-	struct slot_usage *own = bpf_map_lookup_elem(&upcall_shares, &key);
-
-	if (!usage || !own)
-		return false;
-	advance_round(usage, round);
-	if (own->round != round) {
-		own->slots = 0;
-		own->round = round;
-		__sync_fetch_and_add(&usage->shares, shares);
-	} else {
-		all_shares = usage->previous_shares > usage->shares ? usage->previous_shares :
-								      usage->shares;
-		if (usage->total.slots >= veth->slots_per_round ||
-		    own->slots >= veth->slots_per_round * shares / (all_shares + 1))
-			return false;
-	}
-	__sync_fetch_and_add(&usage->total.slots, slots);
-	__sync_fetch_and_add(&own->slots, slots);
-	return true;
+	return 0;
 }
 
 // The size of the arrays that keep flows in order across datapaths. They are indexed by flow hash.
@@ -184,11 +111,6 @@ static __always_inline const struct upcall_entry *lookup_upcall(__u32 worker)
 	return veth && worker_is_alive(worker) && bpf_map_lookup_elem(&xsks, &veth->xsk_slot) ? veth : 0;
 }
 
-static __always_inline __u32 slots_for(__u32 frame_len)
-{
-	return (frame_len - 1) / UPCALL_SLOT_LEN + 1;
-}
-
 static __always_inline void set_upcall_mac(struct ethhdr *eth, const struct device_entry *dev,
 					   __u8 flags)
 {
@@ -201,45 +123,57 @@ static __always_inline void set_upcall_mac(struct ethhdr *eth, const struct devi
 	__builtin_memcpy(eth->h_source, &mac, ETH_ALEN);
 }
 
+// Takes a packet's slots on a worker's upcall veth, and sets its `flags`. Returns false after
+// counting a drop.
+static __always_inline bool queue_upcall(struct __sk_buff *skb, const struct device_entry *dev,
+					 const struct upcall_entry *veth, __u32 worker, __u8 *flags)
+{
+	__u32 bucket, *last_round, packets = segment_count(skb);
+	struct worker_heartbeat *beat = lookup_heartbeat(worker);
+	const struct scratch *scratch = get_scratch();
+
+	if (!scratch || !beat ||
+	    !reserve_slots(veth, worker, beat->upcall_round, dev->interface_id,
+			   packets * slots_for(max_segment_len(skb)))) {
+		counter_add(dev->interface_id, COUNTER_UPCALL_FULL, packets, skb->len);
+		trace_set_outcome(OUTCOME_UPCALL_FULL);
+		return false;
+	}
+	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
+	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
+	*flags = scratch->flow.action == FLOW_FOLLOWS ? UPCALL_FOLLOWER : 0;
+	if (!*flags && last_round)
+		*last_round = beat->upcall_round;
+	if (scratch->flow.is_fragmented_udp ? can_await_fragment(beat) :
+					    *flags && !only_acknowledges(&scratch->pkt)) {
+		*flags |= UPCALL_AWAITED;
+		count_followers(beat, scratch);
+	}
+	return true;
+}
+
 // The `upcall_fn` of the tc programs. All packets of a flow go to the same worker.
 static __always_inline enum verdict upcall_via_veth(const struct packet_view *view,
 						    const struct device_entry *dev)
 {
+	const struct scratch *scratch = get_scratch();
 	struct __sk_buff *skb = view->ctx;
 	struct ethhdr *eth = view->data;
-	__u32 worker, bucket, *last_round, packets = segment_count(skb), len = max_segment_len(skb);
-	const struct scratch *scratch = get_scratch();
 	const struct upcall_entry *veth;
-	struct worker_heartbeat *beat;
-	__u8 flags = 0;
+	__u8 flags = UPCALL_LEASED;
+	__u32 worker;
 
 	if (!scratch || !dev->queues || !dev->workers || (void *)(eth + 1) > view->end ||
-	    len > upcall_max_frame_len)
+	    max_segment_len(skb) > upcall_max_frame_len)
 		return VERDICT_PASS;
-	worker = scratch->flow.action == FLOW_FOLLOWS ? scratch->flow.leader % MAX_WORKERS :
-							select_worker(skb, dev);
+	worker = has_leader(scratch) ? scratch->flow.leader % MAX_WORKERS : select_worker(skb, dev);
 	if (scratch->flow.is_fragmented_udp)
 		worker = (__u32)lead_with_fragment(worker) % dev->workers;
 	veth = lookup_upcall(worker);
-	beat = lookup_heartbeat(worker);
-	if (!veth || !beat)
+	if (!veth)
 		return VERDICT_PASS;
-	if (!reserve_slots(veth, worker, beat->upcall_round, dev->interface_id, packets * slots_for(len))) {
-		counter_add(dev->interface_id, COUNTER_UPCALL_FULL, packets, skb->len);
-		trace_set_outcome(OUTCOME_UPCALL_FULL);
+	if (!is_steered(scratch) && !queue_upcall(skb, dev, veth, worker, &flags))
 		return VERDICT_DROP;
-	}
-	bucket = bpf_get_hash_recalc(skb) % FLOW_BUCKETS;
-	last_round = bpf_map_lookup_elem(&queued_rounds, &bucket);
-	if (scratch->flow.action == FLOW_FOLLOWS)
-		flags = UPCALL_FOLLOWER;
-	else if (last_round)
-		*last_round = beat->upcall_round;
-	if (scratch->flow.is_fragmented_udp ? can_await_fragment(beat) :
-					    flags && !only_acknowledges(&scratch->pkt)) {
-		flags |= UPCALL_AWAITED;
-		count_followers(beat, scratch);
-	}
 	set_upcall_mac(eth, dev, flags);
 	count_outcome(OUTCOME_REDIRECTED);
 	return bpf_redirect(veth->ifindex, 0) == TC_ACT_REDIRECT ? VERDICT_UPCALL : VERDICT_DROP;

@@ -94,13 +94,4 @@ static __always_inline bool xdp_is_gso(struct xdp_md *ctx)
 	return BPF_CORE_READ(info, gso_size);
 }
 
-// Copies bytes from the frame. Returns false if that fails.
-static __always_inline bool xdp_copy(struct xdp_md *ctx, __u16 offset, void *to, __u64 length)
-{
-	// This helper is faster, but older kernels lack it.
-	if (has_multi_buffer)
-		return !bpf_xdp_load_bytes(ctx, offset, to, length);
-	return reads_kernel && !bpf_probe_read_kernel(to, length, (void *)(long)ctx->data + offset);
-}
-
 #endif

@@ -86,11 +86,12 @@ pub(super) struct FlowEnd {
     pub(super) tcp_flags: u8,
     pub(super) handler: u8,
     pub(super) stage: u8,
-    pub(super) followers_left: u16,
+    pub(super) followers_left: u8,
+    pub(super) lease: u8,
 }
 bpf_struct! { FlowEnd = flow_end {
     packets, bytes, last_ns, sender, vni, alias_port, state, tcp_flags, handler, stage,
-    followers_left
+    followers_left, lease
 } }
 
 /// `struct flow_entry`.

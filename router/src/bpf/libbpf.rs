@@ -87,3 +87,22 @@ pub(super) fn set_program(
         .update(&slot.to_ne_bytes(), &fd, MapFlags::ANY)
         .map_err(|e| e.to_string())
 }
+
+/// Makes libbpf create the maps with these names.
+pub(super) fn create_maps(object: &mut OpenObject, names: &[&str]) -> libbpf_rs::Result<()> {
+    (object.maps_mut())
+        .filter(|map| {
+            names
+                .iter()
+                .any(|it| map.name().to_string_lossy().ends_with(it))
+        })
+        .try_for_each(|mut map| map.set_autocreate(true))
+}
+
+pub(super) fn only_program(object: &Object) -> Result<OwnedFd, String> {
+    let program = object.progs().next().ok_or("the object is incomplete")?;
+    program
+        .as_fd()
+        .try_clone_to_owned()
+        .map_err(|e| e.to_string())
+}

@@ -45,7 +45,7 @@ pub(crate) struct BpfFeatures {
     pub(crate) locks_all_pods: bool,
     /// Lets the programs enforce bandwidth limits.
     pub(crate) limits: bool,
-    /// Keeps the maps that the programs for memif share.
+    /// Steers leased flows to memif pods at tc.
     pub(crate) memif: bool,
     /// The size of the flow table, unless it is [`MIN_DEFAULT_FLOWS`].
     pub(crate) max_flows: Option<u32>,
@@ -114,6 +114,7 @@ impl BpfLoadOptions {
             .override_global("reads_kernel", &u32::from(self.reads_kernel), true)
             .override_global("has_multi_buffer", &u32::from(has_multi_buffer()), true)
             .override_global("upcall_max_frame_len", &upcall::max_frame_len(), true)
+            .override_global("has_memif", &u32::from(self.features.memif), true)
             .override_global("has_5_13", &u32::from(kernel_at_least(5, 13)), true)
             .override_global("has_7_3", &u32::from(kernel_at_least(7, 3)), true)
             .override_global("has_nodeport", &u32::from(self.features.node_ports), true)

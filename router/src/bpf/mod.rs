@@ -21,6 +21,7 @@ mod flows;
 mod gauges;
 mod heartbeat;
 mod keys;
+mod leases;
 mod libbpf;
 mod link;
 mod load_options;
@@ -71,12 +72,13 @@ pub use self::gauges::MapGauge;
 use self::heartbeat::HEARTBEAT_BYTES;
 pub(crate) use self::heartbeat::{Intake, MAX_WORKERS, WorkerHeartbeat};
 pub(crate) use self::keys::{DeviceEntry, UpcallEntry, to_mapped_octets};
+pub(crate) use self::leases::{LeaseProgram, LeaseRequest};
 use self::libbpf::SharedMaps;
 pub(crate) use self::link::{link_ifindex, replace_program};
 pub(crate) use self::load_options::{BpfFeatures, BpfLoadOptions};
 pub use self::load_options::{MIN_DEFAULT_FLOWS, ObservabilityLevel};
 use self::maps::{BpfArray, SteeringMaps};
-pub(crate) use self::memif::{LeaseProgram, LeaseRequest, load_memif_steering};
+pub(crate) use self::memif::load_memif_steering;
 pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
@@ -154,7 +156,7 @@ pub struct BpfDatapath {
     udp_flows: UdpFlows,
     /// `None` if the kernel is too old, and after the one attempt to load the program for resets.
     reset_maps: Option<SharedMaps>,
-    memif_maps: Option<Result<SharedMaps, String>>,
+    lease_maps: Result<SharedMaps, String>,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
     pub(crate) observed: Option<(FlowSweeper, SampleRing)>,
@@ -248,7 +250,7 @@ impl BpfDatapath {
         let mut ebpf = load.load(Some(pins), old_flows.is_some())?;
         let heartbeat = SharedArray::map(&ebpf, "heartbeat", MAX_WORKERS)?;
         let queue_credits = SharedArray::map(&ebpf, "queue_credits", load.slots as usize)?;
-        let memif_maps = (load.features.memif).then(|| SharedMaps::new(&ebpf, &memif::SHARED_MAPS));
+        let lease_maps = SharedMaps::new(&ebpf, &leases::SHARED_MAPS);
         let reset_maps = reset_timeout::shared_maps(&ebpf)?;
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
         let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, old_flows.is_some())?);
@@ -275,7 +277,7 @@ impl BpfDatapath {
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             udp_flows,
             reset_maps,
-            memif_maps,
+            lease_maps,
             observed: Some((
                 FlowSweeper::from_ebpf(&mut ebpf, &flows)?,
                 SampleRing::from_ebpf(&mut ebpf)?,

@@ -62,7 +62,7 @@ fn the_verifier_accepts_the_forwarding_programs() {
         };
         let pins = pins();
         let loaded = BpfDatapath::load(pins.path(), &[], options);
-        let mut programs = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
+        let programs = loaded.unwrap_or_else(|error| panic!("{}", format_error_chain(&error)));
         if features.memif {
             programs.load_lease_programs(1).unwrap();
             load_memif_steering(1, 2, false, &vec![0; 4 * 8192], &[], 3).unwrap();

@@ -27,7 +27,7 @@ pub enum FastPathMode {
     /// The packet passes through the kernel's VXLAN device, which computes or verifies the outer
     /// UDP checksum.
     ViaVxlanDevice,
-    /// In AF_XDP mode, a worker takes the flow over after its first packets, unless it is bulk.
+    /// In AF_XDP mode and for a memif pod, a worker takes the flow over after its first packets, unless it is bulk.
     UntilKnown,
 }
 

@@ -1,8 +1,9 @@
-//! Forwards the packets to which an eBPF program has applied the flow table: those that a policy
-//! allows, and those with a NAT (`router/bpf/workers/admission.h`).
+//! Forwards the packets that need the flow table's decision: those that a policy allows, and those
+//! with a NAT (`router/bpf/workers/admission.h`).
 
 use viaduct_encap::{apply_nat, ethernet};
 use viaduct_fib::InterfaceId;
+use zerocopy::FromZeros;
 
 use super::parse::parse_ip;
 use super::route::finish_checksum;
@@ -11,62 +12,53 @@ use crate::drop_reason::DropReason;
 use crate::flow_cache::IngressSide;
 use crate::frame::Frame;
 
-/// The size of `struct admission_header`.
-pub(crate) const HEADER_LEN: usize = 48;
+/// A packet's source and destination after NAT, in network byte order.
+#[derive(Clone, Copy, Debug, FromZeros)]
+pub(crate) struct Nat {
+    pub(crate) addresses: [u8; 32],
+    pub(crate) ports: [u8; 4],
+}
 
 /// The flow table's decision for a packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Admission {
     /// The policies allow the packet.
     Allowed,
     /// They do, and it is a request to a Service.
-    Dnat,
+    Dnat(Nat),
     /// They do, and it is a backend's reply.
-    ReverseNat,
-    /// The kernel has to see the packet, after those that are queued ahead of it.
-    Reinject,
-}
-
-impl Admission {
-    /// Pulls the admission header off a frame, if it has one. The frame must come from one of
-    /// Viaduct's XDP programs.
-    #[inline]
-    pub(crate) fn pull(frame: &mut Frame<'_>) -> Option<Self> {
-        let &[_, _, _, _, nat, .., 0x88, 0xb5] = frame.packet().first_chunk::<14>()? else {
-            return None;
-        };
-        frame.pull(HEADER_LEN)?;
-        let all = [Self::Allowed, Self::Dnat, Self::ReverseNat, Self::Reinject];
-        all.get(usize::from(nat)).copied()
-    }
-
-    /// Admits a frame by the header of an earlier packet of its flow.
-    #[inline]
-    pub(crate) fn replay(frame: &mut Frame<'_>, header: &[u8; HEADER_LEN]) -> Option<Self> {
-        frame.push(HEADER_LEN)?;
-        *frame.packet().first_chunk_mut()? = *header;
-        Self::pull(frame)
-    }
+    ReverseNat(Nat),
 }
 
 impl<S: IngressSide> Pipeline<'_, S> {
-    /// Like [`forward`](Self::forward), for an admitted frame.
-    ///
-    /// The program has checked the route, the TTL and the MTU. If one has changed since, the packet
-    /// is dropped, because the kernel and ICMP errors would need it without its NAT.
-    #[inline(never)]
-    pub(crate) fn forward_admitted(
+    /// Like [`forward`](Self::forward), with the flow table's decision if the frame has one.
+    #[inline(always)]
+    pub(crate) fn forward_with(
         &mut self,
         frame: &mut Frame<'_>,
         prefetched: Prefetched,
-        admission: Admission,
+        admission: Option<&Admission>,
+    ) -> Verdict {
+        match admission {
+            None => self.forward(frame, prefetched),
+            Some(admission) => self.forward_admitted(frame, prefetched, admission),
+        }
+    }
+
+    /// An eBPF program has checked the route, the TTL and the MTU. If one has changed since, the packet
+    /// is dropped, because the kernel and ICMP errors would need it without its NAT.
+    #[inline(never)]
+    fn forward_admitted(
+        &mut self,
+        frame: &mut Frame<'_>,
+        prefetched: Prefetched,
+        admission: &Admission,
     ) -> Verdict {
         self.set_admitted(true);
         let verdict = match admission {
             Admission::Allowed => Some(self.forward(frame, prefetched)),
-            Admission::Dnat => self.forward_request(frame),
-            Admission::ReverseNat => self.forward_reply(frame, prefetched),
-            Admission::Reinject => None,
+            Admission::Dnat(nat) => self.forward_request(frame, nat),
+            Admission::ReverseNat(nat) => self.forward_reply(frame, prefetched, nat),
         };
         self.set_admitted(false);
         match verdict.unwrap_or(DropReason::Malformed.into()) {
@@ -92,32 +84,28 @@ impl<S: IngressSide> Pipeline<'_, S> {
         self.state.ipv6_flows.set_admitted(is_admitted);
     }
 
-    fn forward_request(&mut self, frame: &mut Frame<'_>) -> Option<Verdict> {
-        let (addresses, ports) = nat_tuple(frame)?;
+    fn forward_request(&mut self, frame: &mut Frame<'_>, nat: &Nat) -> Option<Verdict> {
         self.finish_checksum(frame)?;
         let ip = frame.packet().get_mut(ethernet::HEADER_LEN..)?;
-        apply_nat(ip, &addresses, ports)?;
+        apply_nat(ip, &nat.addresses, nat.ports)?;
         let prefetched = self.prefetch(frame);
         Some(self.forward(frame, prefetched))
     }
 
     /// Anti-spoofing needs the backend's address, so the NAT comes last.
-    fn forward_reply(&mut self, frame: &mut Frame<'_>, prefetched: Prefetched) -> Option<Verdict> {
-        let (addresses, ports) = nat_tuple(frame)?;
+    fn forward_reply(
+        &mut self,
+        frame: &mut Frame<'_>,
+        prefetched: Prefetched,
+        nat: &Nat,
+    ) -> Option<Verdict> {
         match self.forward(frame, prefetched) {
             Verdict::Send(InterfaceId::UNDERLAY) => Some(DropReason::NotLocal.into()),
             verdict @ Verdict::Send(_) => {
                 let ip = frame.packet().get_mut(ethernet::HEADER_LEN..)?;
-                apply_nat(ip, &addresses, ports).map(|()| verdict)
+                apply_nat(ip, &nat.addresses, nat.ports).map(|()| verdict)
             }
             verdict => Some(verdict),
         }
     }
-}
-
-/// Reads the addresses and ports after NAT from the header that [`Admission::pull`] has removed.
-fn nat_tuple(frame: &mut Frame<'_>) -> Option<([u8; 32], [u8; 4])> {
-    let start = frame.start();
-    let header = frame.chunk().get(..start)?.last_chunk::<HEADER_LEN>()?;
-    Some((*header.last_chunk()?, *header.first_chunk()?))
 }

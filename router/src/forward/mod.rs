@@ -25,7 +25,7 @@ use std::marker::PhantomData;
 use viaduct_encap::icmp::IcmpError;
 use viaduct_fib::{Fib, InterfaceId, NetworkId};
 
-pub(crate) use self::admitted::{Admission, HEADER_LEN as ADMISSION_HEADER_LEN};
+pub(crate) use self::admitted::{Admission, Nat};
 pub use self::originate::{originate, prepare_fragments, reply_with_icmp_error};
 pub(crate) use self::originate::{prepare_punt, reply_on_link};
 use crate::drop_reason::DropReason;

@@ -16,8 +16,8 @@ use rustix::fs::fstat;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::param::page_size;
 
-use super::leases::Leases;
 use super::ring::{MAX_RINGS, Ring};
+use crate::leases::Leases;
 
 /// One pod may use this fraction of the node's budget.
 const BUDGET_SHARES: u64 = 4;

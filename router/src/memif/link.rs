@@ -16,14 +16,13 @@ use viaduct_encap::flow::flow_hash;
 use viaduct_encap::{Fragments, IpPacket};
 
 use super::endpoint::EndpointState;
-use super::flow_id::PlainPacket;
 use super::interrupt::Interrupter;
-use super::leases::Leases;
 use super::neighbour;
 use super::ring::Ring;
 use crate::drop_reason::DropReason;
 use crate::flow_cache::UDP;
 use crate::frame::JUMBO_BUFFER_SIZE;
+use crate::leases::{Leases, PlainPacket};
 use crate::sys::Sleeper;
 
 /// The state of a connection that all workers share.

@@ -8,15 +8,13 @@
 //! - Each worker gets a `link` with its share of the `ring`s. A flow's hash selects its ring, and
 //!   other workers hand its packets to that ring's worker.
 //! - A packet takes the pod's *ordinary path*, through its veth (`ordinary_path`), unless the flow
-//!   table has granted the worker a lease on its flow (`leases`).
+//!   table has granted the worker a lease on its flow (`crate::leases`).
 
 mod budget;
 mod client;
 mod endpoint;
-mod flow_id;
 mod handshake;
 mod interrupt;
-mod leases;
 mod link;
 mod message;
 mod neighbour;
@@ -30,7 +28,6 @@ mod tests;
 
 pub use self::client::{Client, ClientOptions};
 pub use self::endpoint::{MemifEndpoint, MemifStatus};
-pub(crate) use self::leases::{Egress, Leases};
 pub(crate) use self::link::{LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 pub use self::message::Message;
 pub(crate) use self::neighbour::answer_neighbour_request;

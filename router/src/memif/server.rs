@@ -24,12 +24,12 @@ use super::budget::Budget;
 use super::endpoint::{EndpointState, MemifEndpoint, MemifStatus};
 use super::handshake::{Disconnect, HELLO, Handshake};
 use super::interrupt::{Interrupter, is_eventfd};
-use super::leases::Leases;
 use super::link::{Connection, LinkInbox, MemifLink, MemifReceiver, MemifSender, Queue};
 use super::message::Message;
 use super::ordinary_path::{self, OrdinaryPath};
 use super::reserved_ports::ReservedPorts;
 use crate::bpf::LeaseProgram;
+use crate::leases::Leases;
 use crate::netns::on_temporary_thread;
 
 /// The name of the abstract socket.
@@ -373,7 +373,7 @@ impl InterfaceThread {
                 rings: Vec::new(),
                 leases: Leases::new(
                     Arc::clone(&listener.programs[worker_of(rank)]),
-                    pod,
+                    pod.ifindex,
                     if rank < receivers { slots } else { 0 },
                 ),
                 tap: Arc::clone(&taps[rank % senders]),

@@ -163,9 +163,9 @@ impl Router {
         if mode == FastPathMode::ViaVxlanDevice && self.vxlan_devices == [None; 2] {
             return Err(FastPathMiss::Checksum);
         }
-        if from.has_sockets()
-            && (from.pod.is_some() || to_pod.is_some_and(AttachedInterface::has_sockets))
-        {
+        let is_steered_by_xdp = from.has_sockets()
+            && (from.pod.is_some() || to_pod.is_some_and(AttachedInterface::has_sockets));
+        if is_steered_by_xdp || to_pod.is_some() && self.memif_status(egress).is_some() {
             return Ok(FastPathMode::UntilKnown);
         }
         Ok(mode)

@@ -13,14 +13,16 @@ const UNDERLAY_VARIABLE: &str = "VIADUCT_MEMIF_UNDERLAY";
 impl Router {
     pub(super) fn start_memif(&mut self) {
         self.memif = self.options.memif_budget.map(|budget| {
+            let programs = self.start_leases();
             let inboxes = self.workers.iter().filter_map(|it| it.shared.memif.clone());
-            let programs = self.programs.load_lease_programs(self.workers.len());
             MemifServer::new(budget, inboxes.collect(), programs)
         });
     }
 
     /// Opens these memif endpoints, and closes all others. A changed endpoint loses its client.
     pub fn set_memif_ports(&mut self, mut interfaces: Vec<MemifEndpoint>) {
+        let pods = interfaces.iter().map(|it| it.interface).collect();
+        self.programs.fast_path.set_memif_pods(pods);
         interfaces.extend(self.stand_in());
         if let Some(server) = &mut self.memif {
             server.set_interfaces(interfaces);

@@ -21,6 +21,7 @@ mod xsk_binding;
 mod zero_copy;
 
 use std::os::fd::RawFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use viaduct_fib::{FibReaderFactory, FibUpdate, InterfaceId};
@@ -38,8 +39,11 @@ pub use self::xdp_attachment::xdp_obstacle;
 use self::xsk_binding::first_xsk_slot;
 pub use self::zero_copy::may_support_zero_copy;
 use crate::bpf::attach::has_tcx;
-use crate::bpf::{BpfDatapath, BpfFeatures, BpfLoadOptions, ObservabilityLevel, kernel_at_least};
+use crate::bpf::{
+    BpfDatapath, BpfFeatures, BpfLoadOptions, LeaseProgram, ObservabilityLevel, kernel_at_least,
+};
 use crate::error::RouterError;
+use crate::leases::{self, Leases};
 use crate::memif::MemifServer;
 
 /// The timeouts for waiting until a busy interface becomes available. The first applies during
@@ -71,6 +75,8 @@ pub struct Router {
     /// The veths between the tc programs and the workers.
     pub upcalls: UpcallVeths,
     memif: Option<MemifServer>,
+    /// One for each worker. They are loaded for the first interface that needs them.
+    lease_programs: Vec<Arc<LeaseProgram>>,
 }
 
 impl Router {
@@ -120,6 +126,7 @@ impl Router {
             retired: RetiredCounters::new(interfaces),
             upcalls: UpcallVeths::default(),
             memif: None,
+            lease_programs: Vec::new(),
         };
         router
             .workers
@@ -128,6 +135,18 @@ impl Router {
         router.upcalls.create(&router.options, programs, workers)?;
         router.start_memif();
         Ok(router)
+    }
+
+    /// Lets the workers forward the flows that XDP or tc steers to them. Returns their programs.
+    fn start_leases(&mut self) -> Result<Vec<Arc<LeaseProgram>>, String> {
+        if self.lease_programs.is_empty() {
+            self.lease_programs = self.programs.load_lease_programs(self.workers.len())?;
+            for (worker, program) in self.workers.iter().zip(&self.lease_programs) {
+                let leases = Leases::new(Arc::clone(program), 0, leases::SLOTS);
+                let _ = worker.shared.leases.push(leases);
+            }
+        }
+        Ok(self.lease_programs.clone())
     }
 
     /// Runs periodic maintenance, and should be called once a second.

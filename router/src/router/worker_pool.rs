@@ -104,6 +104,7 @@ impl WorkerPool {
             panic: OnceLock::new(),
             counters: WorkerCounters::new(interfaces),
             sleeper,
+            leases: ArrayQueue::new(1),
             memif,
             stop: AtomicBool::new(false),
             drops: DropSampleQueue::default(),

@@ -164,7 +164,7 @@ impl Router {
         self.steer_pods_if_underlay(interface)
     }
 
-    /// Lets XDP admit an interface's known flows to the workers. That waits until this agent has
+    /// Lets XDP steer an interface's leased flows to the workers. That waits until this agent has
     /// replaced its predecessor's tc program, whose policies apply until then.
     pub(super) fn start_admitting(&mut self, interface: InterfaceId) -> Result<(), RouterError> {
         let Some(attached) = self
@@ -193,6 +193,8 @@ impl Router {
         let Attachment::AfXdp(mode) = attached.attachment else {
             return Ok(());
         };
+        self.start_leases()
+            .map_err(|e| RouterError::new("cannot load the program for leases", e))?;
         if attached.pod.is_none() {
             attached.disable_offload(Offload::Lro, "LRO frames do not fit a worker's buffers")?;
             // A veth always keeps the tag in packet metadata, where its XDP program can read it.

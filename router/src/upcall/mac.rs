@@ -14,8 +14,10 @@ const OWN_MAC_FLAG: u8 = 1;
 pub(crate) const FOLLOWER_FLAG: u8 = 2;
 /// The flag of a follower or a fragment that the worker has to report as sent.
 pub(crate) const AWAITED_FLAG: u8 = 4;
-/// The flag of a frame that returns to its ingress interface (`router/bpf/workers/admission.h`).
+/// The flag of a frame that returns to its ingress interface (`router/bpf/workers/lease.h`).
 const REINJECTED_FLAG: u8 = 8;
+/// The flag of a frame that needs a lease.
+pub(crate) const LEASED_FLAG: u8 = 16;
 
 fn source(frame: &mut [u8]) -> Option<&mut [u8; 6]> {
     frame.get_mut(6..ethernet::HEADER_LEN)?.first_chunk_mut()

@@ -19,5 +19,6 @@ pub(crate) use self::link::{
     UpcallHostEnd, UpcallNamespace, UpcallPair, bring_up, create_pair, max_frame_len,
 };
 pub(crate) use self::mac::{
-    AWAITED_FLAG, FOLLOWER_FLAG, decode_source_port, encode_reinjection, encode_target_port,
+    AWAITED_FLAG, FOLLOWER_FLAG, LEASED_FLAG, decode_source_port, encode_reinjection,
+    encode_target_port,
 };

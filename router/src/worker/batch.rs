@@ -4,13 +4,11 @@ use viaduct_fib::{Fib, InterfaceId};
 
 use super::PREFETCH_BATCH;
 use super::exceptions::{DeferredWork, ExceptionQueue};
-use super::io::{ReceivedPacket, WorkerIo};
+use super::io::{ReceivedPacket, Steering, WorkerIo};
 use crate::drop_reason::DropReason;
-use crate::flow_cache::IngressSide;
-use crate::forward::{
-    Admission, Exception, Pipeline, Prefetched, Verdict, WorkerState, pod_pipeline,
-    underlay_pipeline,
-};
+use crate::flow_cache::{FromPod, FromUnderlay, IngressSide};
+use crate::forward::{Admission, Exception, Pipeline, Prefetched, Verdict, WorkerState};
+use crate::leases::Leases;
 use crate::tick::Tick;
 
 /// The parts of a worker that are borrowed to forward one queue's packets.
@@ -19,6 +17,9 @@ pub(super) struct BatchContext<'a> {
     pub(super) exceptions: &'a mut ExceptionQueue,
     pub(super) state: &'a mut WorkerState,
     pub(super) ahead: &'a mut Vec<(ReceivedPacket, Prefetched)>,
+    pub(super) leases: Option<&'a mut Leases>,
+    /// Delivers the frames that the fast path has sent to memif clients.
+    pub(super) drain_taps: &'a dyn Fn(&mut WorkerIo),
     pub(super) table: &'a Fib,
     pub(super) tick: Tick,
 }
@@ -60,47 +61,60 @@ impl BatchContext<'_> {
     /// Forwards the first `count` received packets, which must all come from `ingress`.
     #[inline]
     pub(super) fn forward_from(&mut self, ingress: InterfaceId, count: usize) -> (usize, usize) {
-        let (io, ahead, exceptions) = (&mut *self.io, &mut *self.ahead, &mut *self.exceptions);
         if ingress == InterfaceId::UNDERLAY {
-            let pipeline = underlay_pipeline(self.table, self.state, self.tick);
-            forward_all(pipeline, io, ahead, count, exceptions)
+            self.forward_all::<FromUnderlay>(ingress, count)
         } else {
-            let pipeline = pod_pipeline(self.table, self.state, ingress, self.tick);
-            forward_all(pipeline, io, ahead, count, exceptions)
+            self.forward_all::<FromPod>(ingress, count)
         }
     }
-}
 
-/// Forwards the first `count` packets in `ahead`. Returns the number of packets processed, and how
-/// many of them were deferred for handling after the hot loop.
-#[inline(never)]
-fn forward_all<S: IngressSide>(
-    mut pipeline: Pipeline<'_, S>,
-    io: &mut WorkerIo,
-    ahead: &mut Vec<(ReceivedPacket, Prefetched)>,
-    count: usize,
-    deferred: &mut ExceptionQueue,
-) -> (usize, usize) {
-    for (next, prefetched) in ahead.iter_mut().take(count) {
-        let looked = io.edit(&mut next.packet, |frame| pipeline.prefetch(frame));
-        *prefetched = looked.unwrap_or_default();
-    }
-    let (received, mut exceptions) = (count.min(ahead.len()), 0usize);
-    for (mut next, prefetched) in ahead.drain(..received) {
-        if next.admission == Some(Admission::Reinject) {
-            io.edit(&mut next.packet, |frame| pipeline.finish_checksum(frame));
-            io.reinject(next.ingress, next.packet);
-            exceptions = exceptions.saturating_add(1);
-            continue;
+    #[inline(never)]
+    fn forward_all<S: IngressSide>(
+        &mut self,
+        ingress: InterfaceId,
+        count: usize,
+    ) -> (usize, usize) {
+        let mut pipeline = Pipeline::<S>::new(self.table, self.state, ingress, self.tick);
+        let io = &mut *self.io;
+        for (next, prefetched) in self.ahead.iter_mut().take(count) {
+            let looked = io.edit(&mut next.packet, |frame| pipeline.prefetch(frame));
+            *prefetched = looked.unwrap_or_default();
         }
-        let verdict = io.edit(&mut next.packet, |frame| match next.admission {
-            None => pipeline.forward(frame, prefetched),
-            Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),
-        });
-        let is_exception = apply_verdict(verdict, next, &mut pipeline, io, deferred);
-        exceptions = exceptions.saturating_add(is_exception.into());
+        if let Some(leases) = &mut self.leases {
+            leases.begin_batch(ingress, self.tick, 0);
+        }
+        let (received, mut exceptions) = (count.min(self.ahead.len()), 0usize);
+        for (mut next, prefetched) in self.ahead.drain(..received) {
+            let admission = match next.steering {
+                Steering::Plain => None,
+                Steering::Follower => Some(Admission::Allowed),
+                Steering::Leased => {
+                    let requests = self.leases.as_ref().map(|it| it.requests);
+                    let grant = io.edit(&mut next.packet, |frame| {
+                        self.leases.as_mut()?.admit::<S>(frame.packet())
+                    });
+                    let Some(grant) = grant.flatten() else {
+                        io.edit(&mut next.packet, |frame| pipeline.finish_checksum(frame));
+                        io.reinject(ingress, next.packet);
+                        exceptions = exceptions.saturating_add(1);
+                        continue;
+                    };
+                    // Before a new lease, the flow's packets have taken the fast path.
+                    if requests != self.leases.as_ref().map(|it| it.requests) {
+                        (self.drain_taps)(io);
+                    }
+                    io.count_received(ingress, &next.packet);
+                    grant.admission
+                }
+            };
+            let verdict = io.edit(&mut next.packet, |frame| {
+                pipeline.forward_with(frame, prefetched, admission.as_ref())
+            });
+            let is_exception = apply_verdict(verdict, next, &mut pipeline, io, self.exceptions);
+            exceptions = exceptions.saturating_add(is_exception.into());
+        }
+        (received, exceptions)
     }
-    (received, exceptions)
 }
 
 /// Sends, drops or defers a packet. Returns whether it was an exception.

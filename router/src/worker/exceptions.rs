@@ -8,7 +8,7 @@ use viaduct_encap::icmp::IcmpError;
 use viaduct_fib::{Fib, NetworkId};
 
 use super::BATCH;
-use super::io::{ReceivedPacket, WorkerIo};
+use super::io::{ReceivedPacket, Steering, WorkerIo};
 use crate::drop_reason::DropReason;
 use crate::forward::{
     Exception, Verdict, WorkerState, originate, prepare_fragments, prepare_punt, reply_on_link,
@@ -233,7 +233,7 @@ impl ExceptionQueue {
                 packet: piece,
                 ingress,
                 queue,
-                admission: None,
+                steering: Steering::Plain,
             };
             let verdict = verdict.unwrap_or(Verdict::Drop(DropReason::TooBig));
             self.apply_verdict(io, state, made, verdict);

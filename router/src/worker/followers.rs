@@ -5,6 +5,7 @@ use viaduct_fib::InterfaceId;
 
 use super::Worker;
 use super::batch::BatchContext;
+use super::memif::drain_taps;
 use crate::forward::Prefetched;
 use crate::tick::Tick;
 
@@ -22,9 +23,7 @@ impl Worker {
             let awaited = self.forward_run(ingress, tick);
             self.io.sends_followers = false;
             self.io.flush();
-            if let Some(links) = &self.memif {
-                links.drain_taps(&mut self.io);
-            }
+            drain_taps(self.memif.as_ref(), &mut self.io);
             self.heartbeat.count_followers(awaited);
         }
         count
@@ -55,6 +54,8 @@ impl Worker {
             exceptions: &mut self.exceptions,
             state: &mut self.state,
             ahead: &mut self.ahead,
+            leases: self.leases.as_mut(),
+            drain_taps: &|io| drain_taps(self.memif.as_ref(), io),
             table: &table,
             tick,
         };

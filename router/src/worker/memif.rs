@@ -17,7 +17,8 @@ use super::{BATCH, MAX_EXCEPTIONS, Worker};
 use crate::drop_reason::DropReason;
 use crate::flow_cache::{FromPod, FromUnderlay, IngressSide};
 use crate::forward::{Pipeline, Verdict};
-use crate::memif::{Egress, LinkInbox, MemifLink, MemifReceiver, answer_neighbour_request};
+use crate::leases::Egress;
+use crate::memif::{LinkInbox, MemifLink, MemifReceiver, answer_neighbour_request};
 use crate::sys;
 use crate::tick::Tick;
 
@@ -117,15 +118,6 @@ impl MemifLinks {
             .sum()
     }
 
-    /// Delivers the frames that this worker has just sent by the ordinary path, so that no later
-    /// one overtakes them.
-    pub(super) fn drain_taps(&self, io: &mut WorkerIo) {
-        if !self.receivers.is_empty() {
-            let frames = self.read_taps(io);
-            io.count_memif(frames);
-        }
-    }
-
     /// Forwards one client's packets, and returns their number.
     fn serve(&mut self, index: usize, turn: usize, batch: &mut BatchContext<'_>) -> Option<usize> {
         let link = self.receivers.get_mut(index)?;
@@ -139,8 +131,11 @@ impl MemifLinks {
             return Some(BATCH);
         }
         let (start, interface) = (sys::now(), link.interface.config.interface);
-        link.leases
-            .begin_batch(start, batch.table.epoch().wrapping_add(self.changes));
+        link.leases.begin_batch(
+            interface,
+            start,
+            batch.table.epoch().wrapping_add(self.changes),
+        );
         let (rings, mut packets, mut calls) = (link.rings.len(), 0usize, 0usize);
         for ring in (0..rings)
             .cycle()
@@ -207,6 +202,14 @@ impl MemifLinks {
     }
 }
 
+/// Delivers the frames that wait on the ordinary path, so that no later one overtakes them.
+pub(super) fn drain_taps(links: Option<&MemifLinks>, io: &mut WorkerIo) {
+    if let Some(links) = links.filter(|it| !it.receivers.is_empty()) {
+        let frames = links.read_taps(io);
+        io.count_memif(frames);
+    }
+}
+
 /// Runs a packet through the pipeline. Returns the packet if its flow gets no lease.
 #[inline(never)]
 fn forward_leased<S: IngressSide>(
@@ -216,7 +219,7 @@ fn forward_leased<S: IngressSide>(
 ) -> Option<ReceivedPacket> {
     let (io, interface) = (&mut *batch.io, received.ingress);
     let grant = io.edit(&mut received.packet, |frame| {
-        let grant = link.leases.admit::<S>(frame);
+        let grant = link.leases.admit::<S>(frame.packet());
         link.learn_mac(frame.packet());
         link.set_macs(frame.packet());
         grant
@@ -228,10 +231,7 @@ fn forward_leased<S: IngressSide>(
     let mut pipeline = Pipeline::<S>::new(batch.table, batch.state, interface, batch.tick);
     let verdict = io.edit(&mut received.packet, |frame| {
         let prefetched = pipeline.prefetch(frame);
-        let verdict = match grant.admission {
-            None => pipeline.forward(frame, prefetched),
-            Some(admission) => pipeline.forward_admitted(frame, prefetched, admission),
-        };
+        let verdict = pipeline.forward_with(frame, prefetched, grant.admission.as_ref());
         if let (Verdict::Send(to), rewritten) = (verdict, &*frame.packet()) {
             let ring = || io.memif_ring(to, rewritten).unwrap_or(Egress::NO_RING);
             link.leases.learn_shortcut::<S>(&grant, to, rewritten, ring);
@@ -299,6 +299,8 @@ impl Worker {
             exceptions: &mut self.exceptions,
             state: &mut self.state,
             ahead: &mut self.ahead,
+            leases: None,
+            drain_taps: &|_| {},
             table: &table,
             tick,
         };

@@ -14,11 +14,12 @@ use viaduct_encap::layout::over_v4;
 use viaduct_fib::InterfaceId;
 
 use super::PREFETCH_BATCH;
-use super::io::{ReceivedPacket, WorkerIo};
+use super::io::{ReceivedPacket, Steering, WorkerIo};
 use crate::drop_reason::DropReason;
 use crate::flow_cache::IngressSide;
 use crate::frame::{Frame, MULTI_BUFFER_MTU};
-use crate::memif::{Egress, Leases, Ring};
+use crate::leases::{Egress, Leases};
+use crate::memif::Ring;
 use crate::xsk::CACHE_LINE;
 
 /// No packet starts beyond this offset.
@@ -193,7 +194,7 @@ fn to_umem(bytes: &[u8], ingress: InterfaceId, io: &mut WorkerIo) -> Option<Rece
         packet,
         ingress,
         queue: 0,
-        admission: None,
+        steering: Steering::Plain,
     })
 }
 

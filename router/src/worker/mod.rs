@@ -37,10 +37,11 @@ pub use self::handoff_bench::HandoffPair;
 use self::idle::{IdleAction, IdlePolicy};
 use self::io::{BatchSummary, ReceivedPacket, WorkerIo};
 pub(crate) use self::io::{InterfaceQueues, PrivateUmem};
-use self::memif::MemifLinks;
+use self::memif::{MemifLinks, drain_taps};
 use crate::bpf::WorkerHeartbeat;
 use crate::counters::WorkerCounters;
 use crate::forward::{Prefetched, WorkerState};
+use crate::leases::Leases;
 use crate::memif::LinkInbox;
 use crate::sys::{self, Sleeper};
 use crate::tick::Tick;
@@ -104,6 +105,8 @@ pub(crate) struct WorkerShared {
     /// The panic message, if the worker has panicked.
     pub(crate) panic: OnceLock<String>,
     pub(crate) drops: DropSampleQueue,
+    /// The table for the steered packets, until the worker takes it.
+    pub(crate) leases: ArrayQueue<Leases>,
     /// `None` if memif is off.
     pub(crate) memif: Option<Arc<LinkInbox>>,
 }
@@ -111,6 +114,8 @@ pub(crate) struct WorkerShared {
 pub(crate) struct Worker {
     io: WorkerIo,
     memif: Option<MemifLinks>,
+    /// `None` until an interface can steer packets.
+    leases: Option<Leases>,
     reader: FibReader,
     exceptions: ExceptionQueue,
     state: WorkerState,
@@ -160,6 +165,7 @@ impl Worker {
         let handoff = Handoff::new(parts.mailboxes, parts.index);
         Self {
             memif: parts.shared.memif.clone().map(MemifLinks::new),
+            leases: None,
             io: WorkerIo::new(
                 parts.shared,
                 parts.area,
@@ -230,7 +236,11 @@ impl Worker {
         self.check_backpressure(tick);
         self.heartbeat.record(tick);
         self.io.shared.counters.turns.add(1);
+        if self.leases.is_none() {
+            self.leases = self.io.shared.leases.pop();
+        }
         let mut worked = self.handle_messages(tick);
+        worked |= self.leases.as_mut().is_some_and(|it| it.sweep(tick));
         self.refresh_limits();
         let from_memif = self.serve_memif(tick);
         worked |= self.io.receive_handoffs();
@@ -305,6 +315,8 @@ impl Worker {
                 exceptions: &mut self.exceptions,
                 state: &mut self.state,
                 ahead: &mut self.ahead,
+                leases: self.leases.as_mut(),
+                drain_taps: &|io| drain_taps(self.memif.as_ref(), io),
                 table: &table,
                 tick,
             };

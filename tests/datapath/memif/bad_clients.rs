@@ -12,7 +12,7 @@ use rustix::fs::SealFlags;
 use viaduct_router::memif::ClientOptions;
 
 use super::raw_client::{BUFFER, Offer, REGION_LEN, RX, RawClient, TX};
-use super::rig::Path::{Leased, Ordinary};
+use super::rig::Path::Leased;
 use super::rig::{PORT, Rig, bind, open, receive};
 use crate::common::{Pod, TestAgent, TestAttachMode, Transport, wait_for};
 
@@ -103,7 +103,7 @@ impl Scene {
     fn check_neighbour(&self) {
         let [_, twin, _, far] = &self.rig.cluster.pods;
         let mut flow = open(&self.rig.apps[1].namespace, Transport::Udp, &far.v4(), PORT);
-        self.rig.await_paths(twin, &mut flow, [Leased, Ordinary]);
+        self.rig.await_paths(twin, &mut flow, [Leased; 2]);
     }
 
     fn disconnects(&self, reason: &str) -> u64 {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use viaduct_router::memif::ClientOptions;
 
 use super::diagnostics;
-use super::rig::Path::{self, Leased, Ordinary};
+use super::rig::Path::{Leased, Ordinary};
 use super::rig::{
     PORT, Rig, TIMEOUT, TRANSPORTS, addresses, bind, deliver, describe, exchange, open, open_all,
     receive, unused_port,
@@ -20,12 +20,12 @@ const CLUSTER_IPS: [&str; 2] = ["10.96.0.10", "fd00:96::10"];
 
 #[test]
 fn on_a_default_node() {
-    check_all(TestAttachMode::FastPath, Ordinary);
+    check_all(TestAttachMode::FastPath);
 }
 
 #[test]
 fn in_af_xdp_mode() {
-    check_all(TestAttachMode::AfXdp, Leased);
+    check_all(TestAttachMode::AfXdp);
 }
 
 #[test]
@@ -36,6 +36,23 @@ fn fragments_keep_their_order_on_a_default_node() {
 #[test]
 fn fragments_keep_their_order_in_af_xdp_mode() {
     check_fragment_order(TestAttachMode::AfXdp);
+}
+
+/// Conntrack reassembles them, so the worker reinjects each first fragment.
+#[test]
+fn fragments_pass_a_policy_on_a_default_node() {
+    let rig: Rig = Rig::new(TestAttachMode::FastPath, 1);
+    let [app, _, near, far] = &rig.cluster.pods;
+    rig.isolate_app();
+    for peer in [near, far] {
+        for to in addresses(app) {
+            let mut flow = open(&peer.namespace, Transport::Udp, &to, PORT);
+            for _ in 0..2 {
+                rig.await_paths(app, &mut flow, [Leased; 2]);
+                assert_eq!(flow.exchange([3000, SMALL], TIMEOUT).unwrap().server, "app");
+            }
+        }
+    }
 }
 
 fn check_fragment_order(mode: TestAttachMode) {
@@ -67,8 +84,7 @@ fn check_fragment_order(mode: TestAttachMode) {
     }
 }
 
-/// `inbound` is the path of the packets from pods without memif.
-fn check_all(mode: TestAttachMode, inbound: Path) {
+fn check_all(mode: TestAttachMode) {
     let mut rig = Rig::new(mode, 2);
     // A full-sized frame is a chain of six buffers, and chains wrap around the ring.
     rig.apps[0].connect(&ClientOptions {
@@ -81,11 +97,11 @@ fn check_all(mode: TestAttachMode, inbound: Path) {
     add_service(&rig);
     check_idle_workers(&rig);
     check_queues(&rig);
-    check_peers(&rig, inbound);
+    check_peers(&rig);
     check_steering(&rig);
     check_lengths_and_bursts(&rig);
     check_icmp_errors(&rig);
-    check_service(&rig, inbound);
+    check_service(&rig);
     diagnostics::check(&rig);
     rig.agent().assert_no_frame_leaks();
 }
@@ -147,16 +163,16 @@ fn check_queues(rig: &Rig) {
 }
 
 /// Checks flows that either end opens. The larger messages are fragmented or segmented.
-fn check_peers(rig: &Rig, inbound: Path) {
+fn check_peers(rig: &Rig) {
     let ([app, twin, near, far], own) = (&rig.cluster.pods, &rig.apps[0].namespace);
     let outside = ["192.0.2.50", "fd00:99::50"].map(str::to_owned);
     for (from, to, server, expected) in [
-        (own, addresses(far), "far", [Leased, inbound]),
-        (own, addresses(near), "near", [Leased, inbound]),
+        (own, addresses(far), "far", [Leased; 2]),
+        (own, addresses(near), "near", [Leased; 2]),
         (own, addresses(twin), "twin", [Leased; 2]),
         (own, outside, "outside", [Ordinary; 2]),
-        (&far.namespace, addresses(app), "app", [Leased, inbound]),
-        (&near.namespace, addresses(app), "app", [Leased, inbound]),
+        (&far.namespace, addresses(app), "app", [Leased; 2]),
+        (&near.namespace, addresses(app), "app", [Leased; 2]),
         (&rig.agent().namespace, addresses(app), "app", [Ordinary; 2]),
     ] {
         for mut flow in open_all(from, &to, PORT) {
@@ -241,7 +257,7 @@ fn check_icmp_errors(rig: &Rig) {
 }
 
 /// Checks that flows to a ClusterIP are leased, and still refresh their conntrack entries.
-fn check_service(rig: &Rig, inbound: Path) {
+fn check_service(rig: &Rig) {
     let app = &rig.cluster.pods[0];
     let mut flows = open_all(&rig.apps[0].namespace, &CLUSTER_IPS.map(str::to_owned), 80);
     let replies = |flows: &mut [Flow], length| -> Vec<_> {
@@ -249,9 +265,7 @@ fn check_service(rig: &Rig, inbound: Path) {
     };
     let await_leases = |flows: &mut [Flow]| {
         wait_for("leases with DNAT", || {
-            let leased = flows
-                .iter_mut()
-                .map(|it| rig.takes(app, it, [Leased, inbound]));
+            let leased = flows.iter_mut().map(|it| rig.takes(app, it, [Leased; 2]));
             leased.filter(|it| *it).count() == 4
         });
     };

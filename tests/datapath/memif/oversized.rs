@@ -3,7 +3,7 @@
 use rustix::io::Errno;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, ip_mtu, ipv6_mtu, set_ip_mtu_discover};
 
-use super::rig::Path::{self, Leased, Ordinary};
+use super::rig::Path::Leased;
 use super::rig::{PORT, Rig, TIMEOUT, addresses, exchange, open};
 use crate::common::{Flow, SMALL, TestAttachMode, Transport};
 
@@ -12,15 +12,15 @@ const PAYLOADS: [usize; 2] = [1472, 1452];
 
 #[test]
 fn packets_get_fragmented_or_an_error_on_a_default_node() {
-    check(TestAttachMode::FastPath, Ordinary);
+    check(TestAttachMode::FastPath);
 }
 
 #[test]
 fn packets_get_fragmented_or_an_error_in_af_xdp_mode() {
-    check(TestAttachMode::AfXdp, Leased);
+    check(TestAttachMode::AfXdp);
 }
 
-fn check(mode: TestAttachMode, inbound: Path) {
+fn check(mode: TestAttachMode) {
     let rig: Rig = Rig::new(mode, 2);
     let ([app, _, near, far], own) = (&rig.cluster.pods, &rig.apps[0].namespace);
     own.run("ip link set viaduct-e0 mtu 1500");
@@ -33,12 +33,12 @@ fn check(mode: TestAttachMode, inbound: Path) {
     assert_eq!(send_large(&mut without_df("192.0.2.50")), "outside");
     let mut flow = without_df(&far.v4());
     assert_eq!(send_large(&mut flow), "far");
-    rig.await_paths(app, &mut flow, [Leased, inbound]);
+    rig.await_paths(app, &mut flow, [Leased; 2]);
     assert_eq!(send_large(&mut flow), "far");
 
     for (family, to) in addresses(far).iter().enumerate() {
         let mut flow = open(own, Transport::Udp, to, PORT);
-        rig.await_paths(app, &mut flow, [Leased, inbound]);
+        rig.await_paths(app, &mut flow, [Leased; 2]);
         assert_too_big(&mut flow, family);
     }
     // No conntrack entry relates the error to a flow's first packet.

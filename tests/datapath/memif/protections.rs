@@ -62,7 +62,7 @@ fn check_spoofing(rig: &Rig) {
 fn check_stray_reset(rig: &Rig) {
     let [app, _, _, far] = &rig.cluster.pods;
     let mut flow = open(&rig.apps[0].namespace, Transport::Tcp, &far.v4(), PORT);
-    rig.await_paths(app, &mut flow, [Leased, Ordinary]);
+    rig.await_paths(app, &mut flow, [Leased; 2]);
     let ends = [flow.socket.peer_addr(), flow.socket.local_addr()];
     let [from, to] = ends.map(|it| it.unwrap().as_socket().unwrap());
     let mut reset = TcpHeader::new(from.port(), to.port(), 91, 0);
@@ -79,7 +79,7 @@ fn check_stray_reset(rig: &Rig) {
             raw.send_to(&reset.to_bytes(), &to.into()).unwrap();
             exchange(&mut flow, SMALL + 100 * round);
         });
-        rig.await_paths(app, &mut flow, [Leased, Ordinary]);
+        rig.await_paths(app, &mut flow, [Leased; 2]);
         ordinary == 0
     });
     assert!(keeps_lease, "the RST has ended the lease");
@@ -126,9 +126,8 @@ fn check_revocation(rig: &Rig, (selected, direction): (&str, &str), peer: &Pod, 
         is_enforced && v4.max(v6) < new + 10,
         "{direction}: {arrived:?}"
     );
-    let inbound = if peer.n == app.n { Leased } else { Ordinary };
     for flow in &mut allowed {
-        rig.await_paths(app, flow, [Leased, inbound]);
+        rig.await_paths(app, flow, [Leased; 2]);
     }
 }
 

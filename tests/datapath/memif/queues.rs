@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use viaduct_router::memif::{Client, ClientOptions};
 
-use super::rig::Path::{self, Leased, Ordinary};
+use super::rig::Path::Leased;
 use super::rig::{PORT, Rig, TIMEOUT, addresses, bind, receive};
 use crate::common::TestAttachMode;
 
@@ -16,16 +16,15 @@ const ROUND_TRIPS: u16 = 5;
 
 #[test]
 fn a_flow_keeps_its_queue_on_a_default_node() {
-    check(TestAttachMode::FastPath, Ordinary);
+    check(TestAttachMode::FastPath);
 }
 
 #[test]
 fn a_flow_keeps_its_queue_in_af_xdp_mode() {
-    check(TestAttachMode::AfXdp, Leased);
+    check(TestAttachMode::AfXdp);
 }
 
-/// `inbound` is the path of established flows from pods without memif.
-fn check(mode: TestAttachMode, inbound: Path) {
+fn check(mode: TestAttachMode) {
     let mut rig: Rig = Rig::new(mode, 2);
     rig.disconnect_app();
     let [app, twin, near, far] = &rig.cluster.pods;
@@ -33,10 +32,10 @@ fn check(mode: TestAttachMode, inbound: Path) {
         queues: QUEUES,
         ..ClientOptions::default()
     });
-    for (stack, peer, path) in [
-        (&far.namespace, far, inbound),
-        (&near.namespace, near, inbound),
-        (&rig.apps[1].namespace, twin, Leased),
+    for (stack, peer) in [
+        (&far.namespace, far),
+        (&near.namespace, near),
+        (&rig.apps[1].namespace, twin),
     ] {
         for (from, to) in addresses(peer).iter().zip(addresses(app)) {
             let mut used = BTreeSet::new();
@@ -55,11 +54,44 @@ fn check(mode: TestAttachMode, inbound: Path) {
                 }
             });
             assert_eq!(used.len(), usize::from(QUEUES), "from {from}: {used:?}");
-            let on_path = counts[path as usize][1];
+            let on_path = counts[Leased as usize][1];
             assert!(on_path >= u64::from(FLOWS), "from {from}: {counts:?}");
         }
     }
     rig.agent().assert_no_frame_leaks();
+}
+
+/// The burst exceeds the worker's upcall queue, but not the TAP device's.
+#[test]
+fn a_burst_for_a_delayed_worker_is_not_lost() {
+    const BURST: u16 = 2_000;
+    let mut rig: Rig = Rig::new(TestAttachMode::FastPath, 1);
+    rig.disconnect_app();
+    let [app, _, near, far] = &rig.cluster.pods;
+    let mut client = app.namespace.memif_client(&ClientOptions {
+        queues: QUEUES,
+        log2_ring_size: 12,
+        ..ClientOptions::default()
+    });
+    for peer in [near, far] {
+        let socket = bind(&peer.namespace, &peer.v4(), PORT + 1);
+        socket.connect((app.v4(), PORT)).unwrap();
+        round_trip(&socket, &mut client);
+        let [leased, ordinary] = rig.agent().count_memif(app, || {
+            rig.agent().signal("-STOP");
+            for number in 0..BURST {
+                socket.send(&number.to_be_bytes()).unwrap();
+            }
+            rig.agent().signal("-CONT");
+            let frames = (0..BURST).map(|_| next_frame(&mut client).1);
+            let payloads: BTreeSet<_> = frames.map(|it| it[42..].to_vec()).collect();
+            assert_eq!(payloads.len(), usize::from(BURST));
+        });
+        assert!(
+            leased[1] > 500 && ordinary[1] > 500,
+            "{leased:?} {ordinary:?}"
+        );
+    }
 }
 
 /// Has the client echo a datagram, and returns the queue on which it arrived.

@@ -225,7 +225,8 @@ impl EvaluatedCase<'_> {
                 (ExplainedDatapath::FastPath, Some(why.to_owned()))
             }
             DatapathChoice::FastPath(FastPathMode::UntilKnown) => {
-                let why = "in AF_XDP mode, the fast path takes only first packets and bulk flows";
+                let why = "in AF_XDP mode and to memif pods, the fast path takes only first packets \
+                           and bulk flows";
                 (ExplainedDatapath::Workers, Some(why.to_owned()))
             }
             DatapathChoice::Worker(why) => (ExplainedDatapath::Workers, Some(why.to_string())),

@@ -34,13 +34,15 @@ pub(super) struct PodInterface {
     /// policy has allowed (`router/bpf/policy/policy.h`).
     pub(super) policed: u8,
     /// 1 if XDP sends the pod's known flows to the workers.
-    pub(super) uses_workers: u16,
+    pub(super) uses_workers: u8,
+    /// 1 if known flows to the pod go to the workers, also from tc.
+    pub(super) has_memif: u8,
     /// 1 if the workers' frames must pass the qdisc of the veth's host end.
     pub(super) has_ingress_limit: u16,
 }
 bpf_struct! { PodInterface = pod_interface {
     ifindex, vni, network, mtu, mac, gateway_mac, from: forward_from, to: forward_to, by_veth,
-    policed: policy_enforced, uses_workers, has_ingress_limit
+    policed: policy_enforced, uses_workers, has_memif, has_ingress_limit
 } }
 
 #[repr(C)]

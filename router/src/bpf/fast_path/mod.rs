@@ -84,8 +84,11 @@ pub struct FastPathFib {
     links: BTreeMap<InterfaceId, u32>,
     /// The interfaces whose frames must cross the veth pair instead of using `bpf_redirect_peer`.
     by_veth: BTreeSet<InterfaceId>,
-    /// The pods that have AF_XDP sockets.
+    /// The ifindex and the MAC of the underlay.
+    underlay: Option<(u32, MacAddr)>,
+    /// The interfaces that have AF_XDP sockets.
     with_sockets: BTreeSet<InterfaceId>,
+    with_memif: BTreeSet<InterfaceId>,
     interfaces: BTreeMap<InterfaceId, PodInterface>,
     hops: BTreeMap<TunnelId, BpfNextHop>,
 }
@@ -163,7 +166,9 @@ impl FastPathFib {
             vnis: BTreeMap::new(),
             links: BTreeMap::new(),
             by_veth: BTreeSet::new(),
+            underlay: None,
             with_sockets: BTreeSet::new(),
+            with_memif: BTreeSet::new(),
             interfaces: BTreeMap::new(),
             hops: BTreeMap::new(),
         };
@@ -213,8 +218,22 @@ impl FastPathFib {
         } else {
             self.with_sockets.remove(&id);
         }
+        if let (InterfaceId::UNDERLAY, Some((ifindex, mac))) = (id, self.underlay) {
+            return self.set_underlay(ifindex, mac);
+        }
         let interface = self.interfaces.get(&id).copied();
         interface.map_or(Ok(()), |interface| self.put_interface(id, &interface))
+    }
+
+    /// Sets the pods that have a memif endpoint. [`repair`](Self::repair) retries a failed write.
+    pub(crate) fn set_memif_pods(&mut self, pods: BTreeSet<InterfaceId>) {
+        let changed = &self.with_memif ^ &pods;
+        self.with_memif = pods;
+        for id in changed {
+            if let Some(interface) = self.interfaces.get(&id).copied() {
+                let _ = self.put_interface(id, &interface);
+            }
+        }
     }
 
     /// Returns whether frames for the pod interface `id` are sent through its veth pair instead of
@@ -246,8 +265,10 @@ impl FastPathFib {
         let interface = keys::PodInterface {
             ifindex,
             gateway_mac: mac.0,
+            uses_workers: self.with_sockets.contains(&InterfaceId::UNDERLAY).into(),
             ..keys::PodInterface::default()
         };
+        self.underlay = Some((ifindex, mac));
         let doing = "cannot add the underlay interface to the fast path";
         self.maps.interfaces.set(0, interface, doing)
     }
@@ -259,11 +280,12 @@ impl FastPathFib {
     /// Fails if a map entry cannot be written. [`repair`](Self::repair) retries it.
     pub fn unset_link(&mut self, id: InterfaceId) -> Result<(), RouterError> {
         let doing = "cannot remove an interface from the fast path";
+        self.with_sockets.remove(&id);
         if id == InterfaceId::UNDERLAY {
+            self.underlay = None;
             return self.maps.interfaces.unset(&0, doing);
         }
         self.by_veth.remove(&id);
-        self.with_sockets.remove(&id);
         let ifindex = self.links.remove(&id);
         let unlinked = ifindex.map_or(Ok(()), |ifindex| self.maps.links.unset(&ifindex, doing));
         let interface = self.interfaces.get(&id).copied();
@@ -407,7 +429,8 @@ impl FastPathFib {
             to: u8::from(enabled && linked && !interface.limits.to_pod),
             by_veth: u8::from(self.by_veth.contains(&id)),
             policed: u8::from(interface.policy_enforced),
-            uses_workers: u16::from(enabled && !is_limited && self.with_sockets.contains(&id)),
+            uses_workers: u8::from(enabled && !is_limited && self.with_sockets.contains(&id)),
+            has_memif: u8::from(enabled && linked && !is_limited && self.with_memif.contains(&id)),
             has_ingress_limit: u16::from(interface.limits.to_pod),
         };
         let doing = "cannot update a pod interface in the fast path";

@@ -2,9 +2,8 @@
 
 use viaduct_fib::Fib;
 
-use super::{BatchSummary, ReceivedPacket, WorkerIo};
+use super::{BatchSummary, ReceivedPacket, Steering, WorkerIo};
 use crate::drop_reason::DropReason;
-use crate::forward::Admission;
 
 /// The most packets that XDP has charged to a queue, but the kernel has not published yet. That is
 /// one NAPI poll.
@@ -69,7 +68,7 @@ impl WorkerIo {
     }
 
     fn drop_late(&mut self, received: ReceivedPacket) {
-        if received.admission == Some(Admission::Reinject) {
+        if received.steering == Steering::Leased {
             self.count_received(received.ingress, &received.packet);
         }
         self.drop_packet(received.ingress, DropReason::Late, received.packet);

@@ -20,7 +20,6 @@ use super::handoff::Handoff;
 use super::{BATCH, WorkerShared};
 use crate::bpf::QueueCredit;
 use crate::counters::InterfaceCounters;
-use crate::forward::Admission;
 use crate::memif::MemifSender;
 use crate::tick::Tick;
 use crate::xsk::{FillDepth, FrameArena, FrameId, LoanBudget, UmemPacket, Xsk};
@@ -72,6 +71,17 @@ pub(super) struct BatchSummary {
     pub(super) drained: bool,
 }
 
+/// The reason why the worker has a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Steering {
+    /// The fast path cannot forward it, or the worker has admitted it already.
+    Plain,
+    /// The fast path has allowed it, but it must not overtake its flow's queued packets.
+    Follower,
+    /// It needs a lease, and is not counted yet.
+    Leased,
+}
+
 /// A received packet, with the interface and the queue on which it arrived.
 #[derive(Debug)]
 pub(super) struct ReceivedPacket {
@@ -79,7 +89,7 @@ pub(super) struct ReceivedPacket {
     pub(super) ingress: InterfaceId,
     /// The queue's index among this worker's queues on the receiving interface.
     pub(super) queue: usize,
-    pub(super) admission: Option<Admission>,
+    pub(super) steering: Steering,
 }
 
 /// One worker's frames, sockets and counters.

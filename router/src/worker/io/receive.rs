@@ -3,8 +3,7 @@
 use viaduct_fib::{Fib, InterfaceId};
 
 use super::private_umem::memory_of;
-use super::{BatchSummary, ReceivedPacket, WorkerIo, multi_buffer};
-use crate::forward::Admission;
+use super::{BatchSummary, ReceivedPacket, Steering, WorkerIo, multi_buffer};
 use crate::upcall;
 use crate::worker::BATCH;
 use crate::xsk::{LoanBudget, QueueSnapshot, TX_RESERVE, UmemPacket, Xsk};
@@ -79,7 +78,7 @@ impl WorkerIo {
         xsk.map_or(0, |it| it.backlog() as usize)
     }
 
-    /// Receives and counts a queue's next packet.
+    /// Receives a queue's next packet.
     #[inline]
     pub(in crate::worker) fn receive(
         &mut self,
@@ -91,16 +90,11 @@ impl WorkerIo {
         if ingress == self.upcall_interface {
             return self.receive_upcall(link, table);
         }
-        let mut packet = self.take(link, queue)?;
-        let admission = self.edit(&mut packet, Admission::pull).flatten();
-        if admission != Some(Admission::Reinject) {
-            self.count_received(ingress, &packet);
-        }
         Some(ReceivedPacket {
-            packet,
+            packet: self.take(link, queue)?,
             ingress,
             queue,
-            admission,
+            steering: Steering::Leased,
         })
     }
 
@@ -109,21 +103,26 @@ impl WorkerIo {
     fn receive_upcall(&mut self, link: usize, table: &Fib) -> Option<ReceivedPacket> {
         while self.followers.len() < BATCH {
             let mut packet = self.take(link, 0)?;
-            let admission = self.edit(&mut packet, Admission::pull).flatten();
             let source = self.edit(&mut packet, |frame| {
                 upcall::decode_source_port(frame.packet(), table)
             });
             let (ingress, flags) = source.flatten().unwrap_or((self.upcall_interface, 0));
-            if admission != Some(Admission::Reinject) {
-                self.count_received(ingress, &packet);
-            }
             let is_follower = flags & upcall::FOLLOWER_FLAG != 0;
-            let admission = admission.or(is_follower.then_some(Admission::Allowed));
+            let steering = if flags & upcall::LEASED_FLAG != 0 {
+                Steering::Leased
+            } else {
+                self.count_received(ingress, &packet);
+                if is_follower {
+                    Steering::Follower
+                } else {
+                    Steering::Plain
+                }
+            };
             let received = ReceivedPacket {
                 packet,
                 ingress,
                 queue: 0,
-                admission,
+                steering,
             };
             let is_awaited = flags & upcall::AWAITED_FLAG != 0;
             if !is_follower && !is_awaited && self.followers.is_empty() {

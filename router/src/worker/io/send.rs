@@ -3,7 +3,7 @@
 use viaduct_fib::InterfaceId;
 
 use super::private_umem::memory_of;
-use super::{ReceivedPacket, WorkerIo, multi_buffer};
+use super::{ReceivedPacket, Steering, WorkerIo, multi_buffer};
 use crate::drop_reason::DropReason;
 use crate::frame::Frame;
 use crate::upcall;
@@ -199,7 +199,7 @@ impl WorkerIo {
             packet,
             ingress,
             queue: 0,
-            admission: None,
+            steering: Steering::Plain,
         };
         self.send(handed.egress, received);
     }

@@ -12,12 +12,14 @@ const ACK: u8 = 0x10;
 const SYN_FIN_RST: u8 = 0x07;
 const MORE_FRAGMENTS: u16 = 0x2000;
 const IPV6_FRAGMENT: u8 = 44;
+/// The protocols and types of ICMP and ICMPv6 echo requests and replies.
+const PINGS: [[u8; 2]; 4] = [[1, 8], [1, 0], [58, 128], [58, 129]];
 
 /// One direction of a flow.
 #[derive(Clone, Copy, Debug, FromZeros)]
-pub(super) struct FlowId {
+pub(crate) struct FlowId {
     /// The source and the destination, with IPv4 in its mapped form.
-    pub(super) addresses: [u64; 4],
+    pub(crate) addresses: [u64; 4],
     /// From the top: the VNI, the protocol, the source port and the destination port.
     rest: u64,
 }
@@ -29,7 +31,7 @@ impl FlowId {
     }
 
     #[inline]
-    pub(super) const fn ports(&self) -> [u16; 2] {
+    pub(crate) const fn ports(&self) -> [u16; 2] {
         [
             (self.rest >> 16 & 0xffff) as u16,
             (self.rest & 0xffff) as u16,
@@ -37,14 +39,14 @@ impl FlowId {
     }
 
     #[inline]
-    pub(super) const fn protocol_and_vni(&self) -> (u8, u32) {
+    pub(crate) const fn protocol_and_vni(&self) -> (u8, u32) {
         ((self.rest >> 32 & 0xff) as u8, (self.rest >> 40) as u32)
     }
 
     /// Returns a hash whose high bits are well mixed.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "it folds both halves")]
-    pub(super) fn hash(&self, seeds: [u64; 4]) -> u64 {
+    pub(crate) fn hash(&self, seeds: [u64; 4]) -> u64 {
         let mix = |a: u64, b: u64| {
             let product = u128::from(a) * u128::from(b);
             product as u64 ^ (product >> 64) as u64
@@ -55,8 +57,8 @@ impl FlowId {
     }
 }
 
-pub(super) struct PlainPacket {
-    pub(super) flow: FlowId,
+pub(crate) struct PlainPacket {
+    pub(crate) flow: FlowId,
     /// The IP packet's length.
     pub(super) len: u16,
     /// The acknowledgement number, or 0 for UDP.
@@ -68,19 +70,19 @@ pub(super) struct PlainPacket {
 impl PlainPacket {
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "each caller needs only some fields")]
-    pub(super) fn parse(frame: &[u8], vni: u32) -> Option<Self> {
+    pub(crate) fn parse(frame: &[u8], vni: u32) -> Option<Self> {
         Self::read::<false>(frame, vni)
     }
 
-    /// Like [`parse`](Self::parse), but also reads the flow of a datagram's first fragment.
+    /// Like [`parse`](Self::parse), but also reads pings and a datagram's first fragment.
     #[inline]
-    pub(super) fn parse_with_first_fragment(frame: &[u8], vni: u32) -> Option<Self> {
+    pub(super) fn parse_for_lease(frame: &[u8], vni: u32) -> Option<Self> {
         Self::read::<true>(frame, vni)
     }
 
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "as for parse")]
-    fn read<const FIRST_FRAGMENT: bool>(frame: &[u8], vni: u32) -> Option<Self> {
+    fn read<const FOR_LEASE: bool>(frame: &[u8], vni: u32) -> Option<Self> {
         let mut is_fragment = false;
         let (&[.., kind_high, kind_low], ip) = frame.split_first_chunk::<ETHERNET>()?;
         let mapped = |it| (u64::from(u32::from_le_bytes(it)) << 32 | 0xffff_0000).to_le();
@@ -88,7 +90,7 @@ impl PlainPacket {
             [8, 0] => {
                 let header = ip.first_chunk::<{ ipv4::HEADER_LEN }>()?;
                 let fragment = u16::from_be_bytes(read_at(header, ipv4::FRAGMENT)) & 0x3fff;
-                is_fragment = FIRST_FRAGMENT && fragment == MORE_FRAGMENTS;
+                is_fragment = FOR_LEASE && fragment == MORE_FRAGMENTS;
                 if header[0] != ipv4::VERSION_IHL || (fragment != 0 && !is_fragment) {
                     return None;
                 }
@@ -112,7 +114,7 @@ impl PlainPacket {
                 let [high, low, mut protocol, hop_limit] = read_at(header, 4);
                 let len = u16::from_be_bytes([high, low]).checked_add(40)?;
                 let mut l4 = ip.get(ipv6::HEADER_LEN..len.into())?;
-                if FIRST_FRAGMENT
+                if FOR_LEASE
                     && protocol == IPV6_FRAGMENT
                     && let Some((&[next, _, 0, 0..8, ..], rest)) = l4.split_first_chunk::<8>()
                 {
@@ -127,10 +129,12 @@ impl PlainPacket {
             }
             _ => return None,
         };
-        let ports = u32::from_be_bytes(read_at(l4.first_chunk::<8>()?, 0));
-        let ack = match protocol {
-            UDP => Some(0),
-            TCP => steady_ack(l4.first_chunk()?),
+        let header = l4.first_chunk::<8>()?;
+        let ports = u32::from_be_bytes(read_at(header, 0));
+        let (ports, ack) = match [protocol, header[0]] {
+            [UDP, _] => (ports, Some(0)),
+            [TCP, _] => (ports, steady_ack(l4.first_chunk()?)),
+            ping if FOR_LEASE && PINGS.contains(&ping) => (0, Some(0)),
             _ => return None,
         };
         let rest = u64::from(vni) << 40 | u64::from(protocol) << 32 | u64::from(ports);

@@ -1,36 +1,39 @@
-//! Caches the flow table's decisions for one client's packets on one worker.
+//! Caches the flow table's decisions on one worker (`router/bpf/workers/lease.h`). Each memif client
+//! has its own table, and one more serves the packets that XDP and tc steer.
 //!
 //! A *lease* lets the worker forward a flow itself, with its NAT. It ends within a second, with a
 //! SYN, FIN, RST or fragment, or when a route, policy, Service or capture changes. Its renewal keeps the flow's
 //! entry alive, and reports the packets. The table refuses a renewal whenever the kernel has to see
 //! a packet (`router/bpf/flow/revalidation.h`), which keeps conntrack's entry alive too.
 //!
-//! A lease on an IPv4 flow without NAT also has a *shortcut*: the pipeline's result, in the flow
+//! A memif client's lease on an IPv4 flow without NAT also has a *shortcut*: the pipeline's result, in the flow
 //! cache's form, so that a packet needs only this one lookup.
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::panic)]
+
+mod flow_id;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use viaduct_encap::layout::over_v4;
+use viaduct_encap::layout::{over_v4, over_v6};
 use viaduct_fib::InterfaceId;
 use zerocopy::FromZeros;
 
-use super::endpoint::MemifEndpoint;
-use super::flow_id::{FlowId, PlainPacket, steady_ipv4};
+pub(crate) use self::flow_id::PlainPacket;
+use self::flow_id::{FlowId, steady_ipv4};
 use crate::bpf::{LeaseProgram, LeaseRequest};
 use crate::flow_cache::{
-    CacheEntry, FlowCacheEntry, FlowCacheKey, ForwardingDecision, IngressSide, WAYS, first_match,
-    hash_frame,
+    CacheEntry, FlowCacheEntry, FlowCacheKey, ForwardingDecision, IngressSide, TCP, UDP, WAYS,
+    first_match, hash_frame,
 };
-use crate::forward::{ADMISSION_HEADER_LEN, Admission};
+use crate::forward::{Admission, Nat};
 use crate::frame::Frame;
 use crate::sys;
 use crate::tick::Tick;
 use crate::xsk::{CACHE_LINE, prefetch};
 
-/// The most flows. Further ones take the ordinary path.
-const SLOTS: u16 = 32_768;
+/// The most flows. Further ones take the fast path.
+pub(crate) const SLOTS: u16 = 32_768;
 const SLOTS_PER_SET: usize = 4;
 /// Times are in units of 2^20 ns, about a millisecond.
 const TIME_SHIFT: u32 = 20;
@@ -40,6 +43,8 @@ const LEASE_TIME: u32 = 600;
 const SWEEP_RATE: u16 = 64;
 /// A refused flow asks again with its 2nd, 3rd, 5th, 9th... packet, and at least this often.
 const MAX_BACKOFF: u8 = 64;
+/// The refusals after which a steered flow is released. It is a power of two, so that it asks then.
+const RELEASE_REFUSALS: u8 = 8;
 /// The bytes that a lease may acknowledge. The table needs a recent number to ignore stray RSTs.
 const MAX_ACKED: u32 = 16_384;
 
@@ -64,8 +69,9 @@ struct Lease {
     hash: u32,
     /// The longest IP packet that is known to fit the path. It is 0 after a refusal.
     max_len: u16,
+    interface: u16,
     flow: FlowId,
-    nat: [u8; ADMISSION_HEADER_LEN],
+    nat: Nat,
 }
 
 impl Lease {
@@ -116,7 +122,9 @@ pub(crate) struct Grant {
 #[derive(Debug)]
 pub(crate) struct Leases {
     program: Arc<LeaseProgram>,
+    /// The ingress interface of the current batch.
     interface: InterfaceId,
+    /// The ifindex of the memif client's pod, or 0 for steered packets.
     ifindex: u32,
     sets: Box<[Set]>,
     slots: Box<[Lease]>,
@@ -149,27 +157,50 @@ fn inner_frame<S: IngressSide>(frame: &[u8]) -> Option<(&[u8], u32)> {
     if !S::UNDERLAY {
         return Some((frame, 0));
     }
-    let (&[.., a, b, c, _], inner) = frame.split_first_chunk::<{ over_v4::INNER }>()?;
+    let (outer, inner) = frame.split_at_checked(if is_ipv6(frame) {
+        over_v6::INNER
+    } else {
+        over_v4::INNER
+    })?;
+    let &[a, b, c, _] = outer.last_chunk()?;
     Some((inner, u32::from_be_bytes([0, a, b, c])))
+}
+
+#[inline]
+fn is_ipv6(frame: &[u8]) -> bool {
+    frame.get(12) == Some(&0x86)
+}
+
+fn new_request(flow: &FlowId, interface: u16, ifindex: u32) -> LeaseRequest {
+    let (protocol, vni) = flow.protocol_and_vni();
+    LeaseRequest {
+        addresses: flow.addresses,
+        ports: flow.ports(),
+        protocol: protocol.into(),
+        vni,
+        interface_id: interface.into(),
+        ifindex,
+        ..LeaseRequest::new_zeroed()
+    }
 }
 
 impl Leases {
     /// The memory of one slot, with its part of the index and of the free list.
-    pub(super) const SLOT_BYTES: u64 =
+    pub(crate) const SLOT_BYTES: u64 =
         (size_of::<Lease>() + size_of::<Set>() / SLOTS_PER_SET + size_of::<u16>()) as u64;
 
     /// Returns the slots of the largest table that fits in `bytes`: a power of two, or 0.
-    pub(super) fn slots_within(bytes: u64) -> u16 {
+    pub(crate) fn slots_within(bytes: u64) -> u16 {
         let slots = (bytes / Self::SLOT_BYTES).min(SLOTS.into());
         slots.checked_ilog2().map_or(0, |it| 1 << it)
     }
 
-    pub(super) fn new(program: Arc<LeaseProgram>, pod: &MemifEndpoint, slots: u16) -> Self {
+    pub(crate) fn new(program: Arc<LeaseProgram>, ifindex: u32, slots: u16) -> Self {
         let random = RandomState::new();
         Self {
             program,
-            interface: pod.interface,
-            ifindex: pod.ifindex,
+            interface: InterfaceId::UNDERLAY,
+            ifindex,
             sets: sys::zeroed_on_demand(usize::from(slots) / SLOTS_PER_SET),
             slots: sys::zeroed_on_demand(slots.into()),
             free: (0..slots).rev().collect(),
@@ -187,7 +218,9 @@ impl Leases {
 
     /// Ends all leases if an input of the flow table's decisions has changed, and all shortcuts if
     /// `epoch` has.
-    pub(crate) fn begin_batch(&mut self, tick: Tick, epoch: u64) {
+    #[inline]
+    pub(crate) fn begin_batch(&mut self, interface: InterfaceId, tick: Tick, epoch: u64) {
+        self.interface = interface;
         let mut has_changed = std::mem::replace(&mut self.epoch, epoch) != epoch;
         if std::mem::replace(&mut self.now, time(tick)) != self.now {
             let inputs = self.program.inputs();
@@ -286,16 +319,18 @@ impl Leases {
         Some(())
     }
 
-    /// Counts a frame under its lease, which it renews if needed. Returns `None` if the frame takes
-    /// the ordinary path. A NAT is written into its headroom, where XDP would leave it.
-    pub(crate) fn admit<S: IngressSide>(&mut self, frame: &mut Frame<'_>) -> Option<Grant> {
-        let bytes = &*frame.packet();
-        let (inner, vni) = inner_frame::<S>(bytes)?;
-        let packet = PlainPacket::parse_with_first_fragment(inner, vni)?;
+    /// Counts a frame under its lease, which it renews if needed. Returns `None` if the frame has to
+    /// go to the tc programs.
+    pub(crate) fn admit<S: IngressSide>(&mut self, frame: &[u8]) -> Option<Grant> {
+        let (inner, vni) = inner_frame::<S>(frame)?;
+        let is_memif = self.ifindex != 0;
+        let packet = PlainPacket::parse_for_lease(inner, vni);
+        let packet =
+            packet.filter(|it| !is_memif || matches!(it.flow.protocol_and_vni().0, TCP | UDP))?;
         let (hash, key) = match packet.flow.addresses {
-            [0, ..] => (
-                self.hash_ipv4::<S>(bytes)?,
-                FlowCacheKey::read::<S>(bytes, self.interface),
+            [0, ..] if is_memif && !is_ipv6(frame) => (
+                self.hash_ipv4::<S>(frame)?,
+                FlowCacheKey::read::<S>(frame, self.interface),
             ),
             _ => ((packet.flow.hash(self.seeds) >> 32) as u32, None),
         };
@@ -304,7 +339,10 @@ impl Leases {
             self.free(found?);
             return None;
         }
-        let slot = found.or_else(|| self.insert(hash, &packet.flow))?;
+        let Some(slot) = found.or_else(|| self.insert(hash, &packet.flow)) else {
+            self.release(&packet.flow);
+            return None;
+        };
         let lease = self.slots.get_mut(usize::from(slot))?;
         if lease.generation == self.generation
             && !lease.has_expired(self.now)
@@ -321,7 +359,8 @@ impl Leases {
             0 => return None,
             1 => (None, key),
             2 => (Some(Admission::Allowed), key),
-            _ => (Some(Admission::replay(frame, &lease.nat)?), None),
+            3 => (Some(Admission::Dnat(lease.nat)), None),
+            _ => (Some(Admission::ReverseNat(lease.nat)), None),
         };
         Some(Grant {
             admission,
@@ -337,7 +376,7 @@ impl Leases {
         let has_flow = |slot: u16| {
             self.slots
                 .get(usize::from(slot))
-                .is_some_and(|it| it.flow.equals(flow))
+                .is_some_and(|it| it.flow.equals(flow) && it.interface == self.interface.0)
         };
         (tags.iter().zip(slots))
             .find_map(|(it, slot)| (*it == tag && has_flow(*slot)).then_some(*slot))
@@ -356,6 +395,7 @@ impl Leases {
         self.touched = self.touched.max(slot + 1);
         let lease = self.slots.get_mut(usize::from(slot))?;
         (lease.flow, lease.hash, lease.is_used) = (*flow, hash, true);
+        lease.interface = self.interface.0;
         Some(slot)
     }
 
@@ -385,24 +425,28 @@ impl Leases {
     /// Reports a slot's packets. Unless `len` is 0, also requests a lease for one more.
     fn request(&mut self, slot: u16, len: u16) -> Option<()> {
         let lease = self.slots.get_mut(usize::from(slot))?;
-        let (protocol, vni) = lease.flow.protocol_and_vni();
         let mut request = LeaseRequest {
-            addresses: lease.flow.addresses,
+            releases: (self.ifindex == 0 && len > 0 && lease.refusals >= RELEASE_REFUSALS).into(),
             bytes: std::mem::take(&mut lease.bytes),
             packets: std::mem::take(&mut lease.packets),
-            ifindex: self.ifindex,
-            vni,
-            ports: lease.flow.ports(),
-            interface_id: self.interface.0.into(),
-            protocol: protocol.into(),
             len: len.into(),
             ack: lease.ack,
-            header: [0; ADMISSION_HEADER_LEN],
+            ..new_request(&lease.flow, lease.interface, self.ifindex)
         };
         self.requests = self.requests.wrapping_add(1);
         lease.grant = self.program.request(&mut request);
-        lease.nat = request.header;
+        (lease.nat.addresses, lease.nat.ports) = (request.nat_addresses, request.nat_ports);
         Some(())
+    }
+
+    /// Returns a steered flow that has no slot to the fast path.
+    #[cold]
+    fn release(&self, flow: &FlowId) {
+        if self.ifindex == 0 {
+            let mut request = new_request(flow, self.interface.0, 0);
+            request.releases = 1;
+            self.program.request(&mut request);
+        }
     }
 
     fn free(&mut self, slot: u16) -> Option<()> {
