@@ -11,6 +11,8 @@
 
 // Set by the loader: 1 if the kernel has BTF, and allows programs to read its memory.
 volatile const __u32 reads_kernel = 0;
+// Set by the loader: 1 if `rdonly_cast` works.
+volatile const __u32 has_rdonly_cast = 0;
 // Set by the loader: 1 if packets may have several buffers. Their headers are in the first one.
 // Otherwise the loader treats the sections named "xdp.frags" as plain "xdp".
 volatile const __u32 has_multi_buffer = 0;
@@ -36,6 +38,20 @@ struct sk_buff {
 	__u32 vlan_all; // the VLAN EtherType and the TCI; 0 if there is no tag
 };
 #pragma clang attribute pop
+
+// This is the kfunc bpf_rdonly_cast(), which allows direct loads from kernel memory. The verifier
+// removes the call. aya cannot link a kfunc, so router/src/bpf/object.rs finds this placeholder by
+// the number in r4.
+static __always_inline void *rdonly_cast(const void *address, __u64 type_id)
+{
+	void *result;
+
+	asm volatile("r1 = %1; r2 = %2; r4 = 0x76647263; call 5; %0 = r0"
+		     : "=r"(result)
+		     : "r"(address), "r"(type_id)
+		     : "r0", "r1", "r2", "r3", "r4", "r5");
+	return result;
+}
 
 static __always_inline __u32 xdp_frame_len(struct xdp_md *ctx)
 {
@@ -75,22 +91,19 @@ static __always_inline bool has_offloaded_vlan_tag(struct xdp_md *ctx,
 static __always_inline bool xdp_is_gso(struct xdp_md *ctx)
 {
 	const __u32 cache_line = 64;
+	__u32 info_size = (bpf_core_type_size(struct skb_shared_info) + cache_line - 1) & -cache_line;
 	struct xdp_buff *xdp = (void *)ctx;
 	struct skb_shared_info *info;
-	// The usual layout from `data_hard_start` on, which takes one read instead of two.
-	struct {
-		void *start, *queues[2];
-		__u32 size;
-	} frame;
 
+	if (has_rdonly_cast) {
+		xdp = rdonly_cast(ctx, bpf_core_type_id_kernel(struct xdp_buff));
+		info = rdonly_cast(xdp->data_hard_start + (xdp->frame_sz - info_size),
+				   bpf_core_type_id_kernel(struct skb_shared_info));
+		return info->gso_size;
+	}
 	if (!reads_kernel)
 		return false;
-	bpf_core_read(&frame, sizeof(frame), &xdp->data_hard_start);
-	if (bpf_core_field_offset(xdp->frame_sz) - bpf_core_field_offset(xdp->data_hard_start) !=
-	    __builtin_offsetof(typeof(frame), size))
-		bpf_core_read(&frame.size, sizeof(frame.size), &xdp->frame_sz);
-	info = frame.start + frame.size -
-	       ((bpf_core_type_size(struct skb_shared_info) + cache_line - 1) & -cache_line);
+	info = BPF_CORE_READ(xdp, data_hard_start) + BPF_CORE_READ(xdp, frame_sz) - info_size;
 	return BPF_CORE_READ(info, gso_size);
 }
 

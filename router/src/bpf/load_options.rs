@@ -91,6 +91,10 @@ impl BpfLoadOptions {
         let max_wait = max_queue_wait().unwrap_or_default();
         let max_wait_ns = u64::try_from(max_wait.as_nanos()).unwrap_or(u64::MAX);
         let ports = FAST_PATH_SNAT_PORTS;
+        let has_kfuncs = udp_flows::is_supported();
+        let cast_id = (has_kfuncs && self.reads_kernel)
+            .then(object::rdonly_cast_id)
+            .flatten();
         loader
             .override_global("heartbeat_timeout_ns", &timeout_ns, true)
             .override_global("max_queue_wait_ns", &max_wait_ns, true)
@@ -112,6 +116,7 @@ impl BpfLoadOptions {
                 true,
             )
             .override_global("reads_kernel", &u32::from(self.reads_kernel), true)
+            .override_global("has_rdonly_cast", &u32::from(cast_id.is_some()), true)
             .override_global("has_multi_buffer", &u32::from(has_multi_buffer()), true)
             .override_global("upcall_max_frame_len", &upcall::max_frame_len(), true)
             .override_global("has_memif", &u32::from(self.features.memif), true)
@@ -145,7 +150,8 @@ impl BpfLoadOptions {
             .map_max_entries("upcall_shares", self.workers.saturating_mul(MAX_INTERFACES))
             .load(&object::forwarding_programs(
                 has_multi_buffer(),
-                udp_flows::is_supported(),
+                has_kfuncs,
+                cast_id,
             ))
             .map_err(|e| failed("cannot load the BPF programs")(format_error_chain(&e)))
     }
