@@ -59,11 +59,11 @@ fn signature_verifies_only_for_the_unmodified_record() {
 #[test]
 fn an_extension_shares_its_network_with_the_number_of_pod_parts() {
     let mut head = record("node-a", 3, 4);
+    assert_eq!(head.pod_parts(), None);
     if let RecordContent::Here { networks, .. } = &mut head.content {
         let entries = [("kind", "a-1".to_owned())];
         networks.extend(NetworkPart::from_extensions(entries.into_iter()));
     }
-    assert_eq!(head.pod_parts(), None);
     head.declare_pod_parts(7);
     assert_eq!((head.pod_parts(), head.validate()), (Some(7), Ok(())));
     assert!(head.extensions("kind").eq(["a-1"]));
