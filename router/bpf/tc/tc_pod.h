@@ -150,8 +150,8 @@ int viaduct_tc_pod(struct __sk_buff *skb)
 	if (mode == MODE_STANDALONE ||
 	    (mode == MODE_MANAGED && !flow_pending_on_upcall(skb, ifindex)))
 		ret = fast_path_from_pod(skb, ifindex, mode);
+	finish_leases();
 	if (ret != TC_ACT_UNSPEC) {
-		finish_leases();
 		trace_report_forwarded(skb);
 		return ret;
 	}

@@ -107,8 +107,8 @@ static __always_inline void mark_leased(struct flow_entry *entry, struct scratch
 		entry->has_nat || (scratch->flow.flags & TRACK_ENFORCED) ? LEASE_WITH_KERNEL : LEASE_PLAIN;
 }
 
-// Offers the tracked flow to the workers, if the fast path forwards it. A short connection gains
-// nothing from a worker, so TCP waits for a few segments. NAT may have changed `scratch->pkt`.
+// Offers the tracked flow to the workers, if the table has allowed its packet. A short connection
+// gains nothing from a worker, so TCP waits for a few segments. NAT may have changed `scratch->pkt`.
 __noinline int offer_flow(void)
 {
 	struct scratch *scratch = get_scratch();
