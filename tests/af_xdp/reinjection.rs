@@ -68,6 +68,25 @@ fn a_nat_is_revalidated_and_closed_in_order() {
 }
 
 #[test]
+fn a_captured_flow_stays_behind_its_worker() {
+    let cluster = cluster(TestAttachMode::AfXdp);
+    let ([web, _, far], agent) = (&cluster.pods, &cluster.agents[0]);
+    cluster.use_backends(&[far]);
+    let (client, server) = (connect_udp(web, (SERVICE[0], 80)), bind(far, PORT));
+    await_workers("UDP", &cluster.agents, || udp_round_trip(&client, &server));
+    let file = cluster.bed.directory.path().join("flow.pcapng");
+    let _capture = agent.start_watch(&format!("capture -w {}", file.display()));
+    let round_trips = || (0..BURST).for_each(|_| udp_round_trip(&client, &server));
+    wait_for("both directions to be steered and reinjected", || {
+        let counts = || [agent.status().ebpf.redirected, by_workers(agent)];
+        let [steered, forwarded] = counts();
+        round_trips();
+        counts() == [steered + 2 * u64::from(BURST), forwarded]
+    });
+    agent.assert_no_worker_drops();
+}
+
+#[test]
 fn an_audited_flow_is_revalidated_in_order() {
     let shop = Topology::shop_with_long_heartbeat(TestAttachMode::AfXdp);
     shop.isolate_db("viaduct/audit: 'true'", "ingress: []");

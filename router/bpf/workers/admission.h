@@ -115,7 +115,7 @@ __noinline int offer_flow(void)
 	struct flow_entry *entry;
 	struct flow_end *own;
 
-	if (!scratch || !can_lease(&scratch->pkt) || active_filter() ||
+	if (!scratch || !can_lease(&scratch->pkt) ||
 	    (scratch->flow.has_nat ? scratch->flow.has_nat != NAT_LOADED :
 				     scratch->flow.action != FLOW_FORWARD))
 		return 0;

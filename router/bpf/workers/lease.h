@@ -8,13 +8,12 @@
 // 3. The worker requests a *lease*, with the flow's verdict and NAT (leases.bpf.c). It renews the
 //    lease within a second, and reports its packets with each request (router/src/leases).
 // 4. The worker *reinjects* a packet that gets no lease: it arrives on its interface again, in its
-//    flow's order, and the tc programs handle it. That is how the kernel gets to revalidate a NAT,
-//    and how the table sees a FIN or an RST.
+//    flow's order, and the tc programs handle it. That is how the kernel revalidates a NAT, the
+//    table sees a FIN or an RST, and a capture gets its packets.
 // 5. After several refusals, the worker *releases* the flow to the fast path.
 #ifndef VIADUCT_LEASE_H
 #define VIADUCT_LEASE_H
 
-#include "../monitor/capture.h"
 #include "backpressure.h"
 #include "flow_handover.h"
 
@@ -28,15 +27,6 @@ volatile const __u32 has_memif = 0;
 
 // The most bytes in front of the IP packet: VXLAN over IPv6.
 #define MAX_XSK_OVERHEAD (2 * ETH_HLEN + 40 + 8 + 8)
-
-// Returns the filter of the running captures, unless they need no forwarded packets. Workers
-// capture nothing.
-static __always_inline const struct sample_filter *active_filter(void)
-{
-	const struct sample_filter *filter = lookup_first(&capture_filter);
-
-	return filter && filter->enabled && !filter->drops_only ? filter : 0;
-}
 
 // Returns whether a worker can find the lease of a packet, and gains anything by it.
 static __always_inline bool can_lease(const struct packet_info *pkt)
@@ -83,7 +73,7 @@ static __always_inline bool steer_at_tc(struct flow_entry *entry, struct scratch
 	const struct worker_heartbeat *beat = lookup_heartbeat(worker);
 
 	// In an additional network, `begin_leases` cannot tell whether the packet was decrypted.
-	if (!dev || !dev->queues || !veth || !usage || !beat || active_filter() ||
+	if (!dev || !dev->queues || !veth || !usage || !beat ||
 	    (scratch->flow.vni && scratch->flow.ref.key.zone))
 		return false;
 	advance_round(usage, beat->upcall_round);

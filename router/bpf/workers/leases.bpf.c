@@ -5,6 +5,7 @@
 //
 // A softirq or another worker can interrupt it. So each worker has a copy with its own scratch space
 // and route cache.
+#include "../monitor/capture.h"
 #include "admission.h"
 
 // Must match router/src/bpf/leases.rs.
@@ -26,6 +27,15 @@ struct lease_request {
 };
 
 EXPORT_STRUCT(lease_request);
+
+// Returns the filter of the running captures, unless they need no forwarded packets. Workers
+// capture nothing.
+static __always_inline const struct sample_filter *active_filter(void)
+{
+	const struct sample_filter *filter = lookup_first(&capture_filter);
+
+	return filter && filter->enabled && !filter->drops_only ? filter : 0;
+}
 
 static __always_inline __u32 hash_inputs(void)
 {
@@ -117,19 +127,15 @@ __noinline int load_request(struct __sk_buff *skb)
 	return true;
 }
 
-// Returns whether the loaded packet has its interface's own source, and no capture wants it.
+// Returns whether the loaded packet has its interface's own source.
 __noinline int check_source(void)
 {
-	const struct sample_filter *filter = active_filter();
 	struct scratch *scratch = get_scratch();
 	const struct pod_interface *interface;
 	const struct next_hop *hop;
 	struct route source;
 
-	// Packets, tuples and flow keys all start with their addresses.
-	if (!scratch ||
-	    (filter && (!filter->address_count || filter_has_address(filter, (void *)&scratch->pkt) ||
-			filter_has_address(filter, (void *)&scratch->nat_tuple))))
+	if (!scratch)
 		return false;
 	interface = lookup_interface(scratch->lease.src_id).entry;
 	if (!interface)
@@ -218,6 +224,22 @@ __noinline int check_flow(__u32 is_evaluated)
 	return is_fresh(entry, scratch) ? FLOW_FORWARD : FLOW_NEEDS_CONNTRACK;
 }
 
+// Returns whether a capture wants the loaded packet, and no tc program has seen it.
+__noinline int needs_capture(__u32 from_memif)
+{
+	const struct sample_filter *filter = active_filter();
+	const struct scratch *scratch = get_scratch();
+	const struct pod_interface *interface;
+
+	if (!filter || !scratch)
+		return false;
+	interface = lookup_interface(scratch->lease.src_id).entry;
+	// Packets, tuples and flow keys all start with their addresses.
+	return (from_memif || (interface && interface->uses_workers)) &&
+	       (!filter->address_count || filter_has_address(filter, (void *)&scratch->pkt) ||
+		filter_has_address(filter, (void *)&scratch->nat_tuple));
+}
+
 // Records the packet that gets a lease, and writes the response. Returns `admission`.
 __noinline int grant(struct __sk_buff *skb, __u32 admission)
 {
@@ -282,8 +304,10 @@ int viaduct_lease(struct __sk_buff *skb)
 	}
 	if (action == FLOW_NEEDS_VERDICT)
 		return refuse(skb);
-	// Neither a revalidation nor a large packet is a reason to release the flow.
-	if (action != FLOW_FORWARD || !check_length(admission == ADMIT_PLAIN && !from_memif))
+	// A release can reorder the flow, so a revalidation, a large packet or a capture causes
+	// none.
+	if (action != FLOW_FORWARD || !check_length(admission == ADMIT_PLAIN && !from_memif) ||
+	    needs_capture(from_memif))
 		return ADMIT_NONE;
 	return grant(skb, admission);
 }
