@@ -51,6 +51,7 @@ pub(crate) const DSR_LINK: &str = "dsr-link-";
 pub(crate) const DSR_MAP: &str = "dsr-map-";
 /// The name prefix of the pinned links of the encryption programs.
 pub(crate) const ENCRYPTION_LINK: &str = "encryption-link-";
+pub(crate) const INTERLOCK_LINK: &str = "interlock-link-";
 pub(crate) const SOCKET_LINK: &str = "sockets-link-";
 pub(crate) const SOCKET_MAP: &str = "sockets-map-";
 /// The name prefix of the forwarding programs' pinned maps.
@@ -127,6 +128,7 @@ pub(crate) fn map_ids(programs: &[u32]) -> BTreeSet<u32> {
 /// Fails if a pin or filter cannot be listed or removed.
 pub fn remove_attachments(dir: &Path) -> io::Result<usize> {
     let mut links = link_pins(dir)?;
+    links.extend(pins_with_prefix(dir, INTERLOCK_LINK)?);
     let mut maps = pins_with_prefix(dir, FORWARDING_MAP)?;
     for [more_links, more_maps] in [socket_pins(dir)?, dsr_pins(dir)?] {
         links.extend(more_links);
@@ -144,13 +146,14 @@ pub fn remove_attachments(dir: &Path) -> io::Result<usize> {
     Ok(links.len() + filters.len())
 }
 
-/// Removes the forwarding programs' pinned maps from `dir`, if none of this node's links or tc
-/// filters remain. Then removes the directory if it is empty.
+/// Removes the forwarding programs' pinned maps and the interlock's link from `dir`, if none of
+/// this node's links or tc filters remain. Then removes the directory if it is empty.
 pub(crate) fn remove_unused(dir: &Path) {
     let links = link_pins(dir).is_ok_and(|links| links.is_empty());
     if links && clsact::list_by_owner(owner(dir)).is_ok_and(|filters| filters.is_empty()) {
-        for map in pins_with_prefix(dir, FORWARDING_MAP).unwrap_or_default() {
-            let _ = fs::remove_file(map);
+        let pins = [FORWARDING_MAP, INTERLOCK_LINK].map(|it| pins_with_prefix(dir, it));
+        for pin in pins.into_iter().flatten().flatten() {
+            let _ = fs::remove_file(pin);
         }
     }
     remove_empty_dirs(dir);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use viaduct_api::drops::DropVerdict;
 
 use crate::common::{
-    Namespace, PYTHON, Receivers, Sender, TestAttachMode, Topology, run_ok, script, vtep_mac,
-    wait_for,
+    Namespace, PYTHON, Receivers, Sender, TestAttachMode, Topology, kernel_version, run_ok, script,
+    vtep_mac, wait_for,
 };
 
 /// Creates three pods and a host outside the cluster.
@@ -80,6 +80,35 @@ fn pod_stays_isolated_without_the_fast_path() {
 #[test]
 fn pod_stays_isolated_in_af_xdp_mode() {
     assert_isolated_without_table(TestAttachMode::AfXdp);
+}
+
+#[test]
+fn pod_cannot_reach_its_node_without_the_table() {
+    for mode in [TestAttachMode::FastPath, TestAttachMode::Tc] {
+        let mut shop = Topology::shop(mode, "");
+        shop.isolate_db("", "policyTypes: [Egress]");
+        let ([web, db, _], host) = (&shop.pods, &shop.nodes[0].namespace);
+        // A successor replaces the netfilter program, which outlives it.
+        shop.agents[0].kill();
+        shop.agents[0].start();
+        shop.agents[0].kill();
+        host.run("nft flush ruleset");
+        let targets = ["192.0.2.1", "fd00:99::1"];
+        let targets = &targets[..if kernel_version() >= [6, 6] { 2 } else { 1 }];
+        let receivers = Receivers::new([host]);
+        let _from_db = Sender::paced(&db.namespace, targets);
+        let multicast = (targets.len() > 1).then(|| Sender::paced(&db.namespace, &["224.0.0.1"]));
+        sleep(Duration::from_secs(1));
+        assert_eq!(receivers.reached(), 0, "{mode:?}");
+        drop(multicast);
+        let _from_web = Sender::paced(&web.namespace, targets);
+        wait_for("another pod", || receivers.reached() == targets.len());
+        // The host needs the pod's advertisement.
+        host.run("ip -6 neighbour flush dev veth-db");
+        let receivers = Receivers::new([&db.namespace]);
+        let _from_host = Sender::paced(host, &[db.v6()]);
+        wait_for("the host's datagram", || receivers.reached() == 1);
+    }
 }
 
 #[test]

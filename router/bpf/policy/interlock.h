@@ -11,9 +11,12 @@
 //
 // From the pod: a packet may leave through an interface without programs, so the kernel has to drop
 // it. The ingress program sets the packet type to broadcast, which ip_forward and ip6_forward drop,
-// and the table restores the type of allowed packets. But UDP to the host itself is delivered
-// whatever its type, and a VXLAN device resets the type. So the packet also gets another priority,
-// which the table clears. The program on the VXLAN device drops packets that still have it.
+// and the table restores the type of allowed packets. Linux delivers UDP and ICMP to the host
+// itself whatever their type, so local_input.bpf.c drops those. Older kernels have only the IPv4
+// sysctl `drop_unicast_in_l2_multicast`.
+//
+// A VXLAN device resets the type. So the packet also gets another priority, which the table clears.
+// The program on the VXLAN device drops packets that still have it.
 //
 // IPVS picks a backend only after the type has been restored, and a flowtable ignores the type.
 // Their packets have that priority until they are evaluated, so the egress programs drop it too.

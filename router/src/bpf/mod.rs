@@ -25,12 +25,14 @@ mod leases;
 mod libbpf;
 mod link;
 mod load_options;
+mod local_input;
 mod lookup;
 mod maps;
 mod memif;
 mod mirror;
 mod nat_offload;
 mod native;
+mod netfilter;
 mod nodeport;
 mod object;
 mod outcomes;
@@ -82,6 +84,7 @@ pub(crate) use self::memif::load_memif_steering;
 pub use self::nat_offload::{NatCandidate, NatOffload, OriginalTuple};
 pub use self::native::{NativeChange, NativePath, NativeState};
 pub(crate) use self::native::{NativeRouting, ProbeLink};
+pub(crate) use self::netfilter::NetfilterLinks;
 pub use self::nodeport::{NodePortConnection, NodePortTable};
 pub use self::outcomes::BpfVerdictCounts;
 pub use self::policy::PolicyMaps;
@@ -156,6 +159,8 @@ pub struct BpfDatapath {
     udp_flows: UdpFlows,
     /// `None` if the kernel is too old, and after the one attempt to load the program for resets.
     reset_maps: Option<SharedMaps>,
+    /// Likewise for the interlock's netfilter program.
+    local_input_maps: Option<SharedMaps>,
     lease_maps: Result<SharedMaps, String>,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
@@ -252,6 +257,7 @@ impl BpfDatapath {
         let queue_credits = SharedArray::map(&ebpf, "queue_credits", load.slots as usize)?;
         let lease_maps = SharedMaps::new(&ebpf, &leases::SHARED_MAPS);
         let reset_maps = reset_timeout::shared_maps(&ebpf)?;
+        let local_input_maps = local_input::shared_maps(&ebpf)?;
         let udp_flows = UdpFlows::from_ebpf(&mut ebpf)?;
         let flows = Arc::new(FlowTable::from_ebpf(&mut ebpf, old_flows.is_some())?);
         if let Some(old) = &old_flows {
@@ -277,6 +283,7 @@ impl BpfDatapath {
             policies: PolicyMaps::from_ebpf(&mut ebpf)?,
             udp_flows,
             reset_maps,
+            local_input_maps,
             lease_maps,
             observed: Some((
                 FlowSweeper::from_ebpf(&mut ebpf, &flows)?,

@@ -1,7 +1,6 @@
 //! The kernel's side of encryption: the eBPF programs that steer the traffic between nodes through
 //! WireGuard, and the kernel's own WireGuard device. The `viaduct-wireguard` crate has the workers.
 
-mod confinement;
 mod heartbeat;
 mod kernel_device;
 mod steering;

@@ -20,8 +20,8 @@ use nix::net::if_::{if_indextoname, if_nametoindex};
 use viaduct_encap::MacAddr;
 use viaduct_ir::{Frontend, Protocol};
 
-use super::confinement::Confinement;
 use super::heartbeat::EncryptionHeartbeat;
+use crate::bpf::NetfilterLinks;
 use crate::bpf::encryption::{
     ADMIT, Constants, CounterMap, DECRYPTED, Destination, DestinationKey, ENCRYPT,
     EncryptionPrograms, Notice, OWNER_PEER, OWNER_THIS_NODE, UnderlayEntry, VXLAN_IN,
@@ -29,6 +29,7 @@ use crate::bpf::encryption::{
 use crate::bpf::{format_error_chain, link_ifindex, replace_program, to_mapped_octets};
 use crate::error::RouterError;
 use crate::pins::{ENCRYPTION_LINK, pins_with_prefix};
+use libbpf_rs::{NF_INET_POST_ROUTING, NFPROTO_IPV4, NFPROTO_IPV6};
 
 type AttachResult<T> = Result<T, Box<dyn Error>>;
 
@@ -154,7 +155,8 @@ impl SteeringCounters {
 /// The encryption programs. They stay attached to the underlay when this value is dropped.
 pub struct EncryptionSteering {
     programs: EncryptionPrograms,
-    confinement: Confinement,
+    /// The program that drops what would evade required encryption (`confinement.bpf.c`).
+    confinement: NetfilterLinks,
     options: SteeringOptions,
     heartbeat: EncryptionHeartbeat,
     counters: SteeringCounters,
@@ -184,7 +186,12 @@ impl EncryptionSteering {
         let doing = "cannot write the VXLAN ports to the encryption maps";
         programs.vxlan_ports.replace(ports.collect(), doing)?;
         Ok(Self {
-            confinement: Confinement::new(programs.confinement.take()),
+            confinement: NetfilterLinks::new(
+                programs.confinement.take(),
+                NF_INET_POST_ROUTING,
+                &[NFPROTO_IPV4, NFPROTO_IPV6],
+                format!("{ENCRYPTION_LINK}confinement-"),
+            ),
             programs,
             options,
             heartbeat: EncryptionHeartbeat::new(deadline),

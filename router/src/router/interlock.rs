@@ -23,7 +23,10 @@ impl Router {
         selected: &BTreeSet<u32>,
     ) -> Result<(), RouterError> {
         let noted = self.programs.set_interlocked(interfaces);
-        let result = noted.and(self.programs.attach_interlock(interfaces, selected));
+        let mut result = noted.and(self.programs.attach_interlock(interfaces, selected));
+        if !interfaces.is_empty() {
+            result = result.and(self.programs.guard_local_input());
+        }
         // IPVS, flowtables and an egress gateway that loses its table can send a locked packet to the underlay.
         match self.attached(InterfaceId::UNDERLAY).map(|it| it.ifindex) {
             Some(it) if !interfaces.is_empty() || self.options.locks_all_pods => {

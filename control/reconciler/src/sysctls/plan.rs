@@ -113,8 +113,13 @@ pub(crate) fn plan_sysctls(
         wanted.insert(format!("ipv4/conf/{interface}/forwarding"), "1".into());
         wanted.insert(format!("ipv6/conf/{interface}/forwarding"), "1".into());
     }
-    // The interlock sets a locked packet's type to broadcast, and IPv6 checks the type before
-    // nftables resets it.
+    // The interlock sets a locked packet's type to broadcast. IPv4 checks the type after nftables
+    // has reset it, so this drops an isolated pod's packets to the host while the table is missing.
+    for pod in inputs.pods().filter(|_| inputs.policies) {
+        let strict = format!("ipv4/conf/{pod}/drop_unicast_in_l2_multicast");
+        wanted.insert(strict, "1".into());
+    }
+    // IPv6 checks the type before that.
     let pods = inputs
         .pods()
         .filter(|_| inputs.policies || inputs.requires_encryption);

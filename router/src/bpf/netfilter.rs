@@ -1,38 +1,47 @@
-//! Attaches the netfilter program that drops what would evade required encryption
-//! (`router/bpf/encryption/confinement.bpf.c`).
+//! Attaches netfilter programs as pinned links.
 
 use std::error::Error;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use libbpf_rs::{NF_INET_POST_ROUTING, NFPROTO_IPV4, NFPROTO_IPV6, NetfilterOpts, Object};
+use libbpf_rs::{NetfilterOpts, Object};
 
-use crate::pins::{ENCRYPTION_LINK, pins_with_prefix};
+use crate::pins::pins_with_prefix;
 
 /// The hook priorities to try, all before SNAT. A program cannot share its priority, or be replaced
 /// in its link. So a new agent attaches beside the previous agent's program, and then removes that.
 const PRIORITIES: Range<i32> = -299..-283;
 
-/// The program's pinned links, one per address family.
-pub(super) struct Confinement {
-    /// `None` unless encryption is required.
+/// A netfilter program at one hook, with a pinned link for each address family.
+pub(crate) struct NetfilterLinks {
+    /// `None` if the program is not wanted.
     program: Option<Object>,
-    pins: [Option<PathBuf>; 2],
+    hook: i32,
+    /// The start of the pins' names.
+    prefix: String,
+    pins: Vec<(i32, Option<PathBuf>)>,
 }
 
-impl Confinement {
-    pub(super) const fn new(program: Option<Object>) -> Self {
+impl NetfilterLinks {
+    pub(crate) fn new(
+        program: Option<Object>,
+        hook: i32,
+        families: &[i32],
+        prefix: String,
+    ) -> Self {
         Self {
             program,
-            pins: [None, None],
+            hook,
+            prefix,
+            pins: families.iter().map(|it| (*it, None)).collect(),
         }
     }
 
     /// Attaches the program where it is missing, and then removes a previous agent's links.
-    pub(super) fn attach(&mut self, directory: &Path) -> Result<(), Box<dyn Error>> {
-        let prefix = format!("{ENCRYPTION_LINK}confinement-");
-        for (family, pin) in [NFPROTO_IPV4, NFPROTO_IPV6].into_iter().zip(&mut self.pins) {
+    pub(crate) fn attach(&mut self, directory: &Path) -> Result<(), Box<dyn Error>> {
+        let prefix = &self.prefix;
+        for (family, pin) in &mut self.pins {
             let program = self.program.as_mut().and_then(|it| it.progs_mut().next());
             let Some(program) = program.filter(|_| !pin.as_deref().is_some_and(Path::exists))
             else {
@@ -42,8 +51,8 @@ impl Confinement {
             for priority in PRIORITIES {
                 let path = directory.join(format!("{prefix}{family}{priority}"));
                 let link = program.attach_netfilter_with_opts(NetfilterOpts {
-                    protocol_family: family,
-                    hooknum: NF_INET_POST_ROUTING,
+                    protocol_family: *family,
+                    hooknum: self.hook,
                     priority,
                     ..NetfilterOpts::default()
                 });
@@ -55,8 +64,8 @@ impl Confinement {
             }
             result?;
         }
-        let mut stale = pins_with_prefix(directory, &prefix)?;
-        stale.retain(|it| !self.pins.iter().flatten().any(|own| own == it));
+        let mut stale = pins_with_prefix(directory, prefix)?;
+        stale.retain(|it| !self.pins.iter().any(|(_, own)| own.as_ref() == Some(it)));
         Ok(stale.iter().try_for_each(fs::remove_file)?)
     }
 }
