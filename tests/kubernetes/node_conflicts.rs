@@ -121,6 +121,34 @@ fn an_older_node_takes_no_address_that_it_gets_later() {
 }
 
 #[test]
+fn an_older_node_takes_no_address_from_a_dead_nodes_successor() {
+    for uses_api in [false, true] {
+        let mut bed = Testbed::new();
+        let [node, _older, _successor, _dead] = [1, 2, 3, 4].map(|n| bed.node(n, 1));
+        let (mut source, mut agent) = ObjectSource::start(&bed, &node, uses_api, "");
+        let [first, dead] = ["True", "Unknown"].map(|status| {
+            let mut node = object(&bed, 4, 2003, 3, 4);
+            node["status"]["conditions"] = json!([{ "type": "Ready", "status": status }]);
+            node
+        });
+        source.put(&bed, "nodes", &dead);
+        source.put(&bed, "nodes", &object(&bed, 2, 2001, 2, 2));
+        agent.await_routes(&[2, 4]);
+        source.put(&bed, "nodes", &object(&bed, 3, 2002, 3, 3));
+        agent.await_routes(&[2, 3]);
+        source.put(&bed, "nodes", &object(&bed, 2, 2001, 3, 2));
+        agent.await_routes(&[3]);
+        agent.kill();
+        agent.start();
+        agent.await_routes(&[3]);
+        source.put(&bed, "nodes", &first);
+        agent.await_routes(&[4]);
+        source.put(&bed, "nodes", &dead);
+        agent.await_routes(&[3]);
+    }
+}
+
+#[test]
 fn a_node_stays_ready_when_an_older_one_copies_its_address() {
     let mut bed = Testbed::new();
     let node = bed.node(1, 1);

@@ -27,8 +27,8 @@ pub struct Node {
     pub external_addresses: Vec<IpAddr>,
     /// The VTEP from the node's annotations, if any.
     pub vtep: Option<Vtep>,
-    /// Whether another Node had an address of `vtep` first. [`Admission`](crate::Admission) sets
-    /// it.
+    /// Whether another Node, which is not dead, had an address of `vtep` first.
+    /// [`Admission`](crate::Admission) sets it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_copied_address: bool,
     /// Whether another Node had a MAC of `vtep` first. [`Admission`](crate::Admission) sets it.

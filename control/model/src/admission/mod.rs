@@ -289,7 +289,13 @@ impl Admission {
             "CiliumClusterwideNetworkPolicy",
             refused,
         );
+        let positions = self.nodes.positions.clone();
         self.apply(&mut others);
+        // The refused claimants of an address keep their order, behind all others.
+        for (entry, position) in positions {
+            let last = cluster.nodes.len() + position;
+            self.nodes.positions.entry(entry).or_insert(last);
+        }
     }
 
     /// Applies the size limits to `cluster`. A NetworkPolicy that exceeds a limit loses its rules,

@@ -1,6 +1,7 @@
 //! Leaves a VTEP address, a VTEP MAC or a podCIDR to the first Node that has it, although an older
 //! Node can be edited to claim it too.
 //!
+//! A dead Node may outlive its machine, so the next claimant may use its address until it returns.
 //! The kernel's FDB maps a MAC to one VTEP, so only one of two nodes with that MAC can have routes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,30 @@ fn mac_claims(vtep: &Vtep) -> Vec<String> {
     [("IPv4", vtep.mac), ("IPv6", vtep.mac6)].map(claim).into()
 }
 
+fn is_dead(node: &Node) -> bool {
+    node.ready == Some(false)
+}
+
+/// A part of a VTEP that only one Node can use.
+struct VtepPart {
+    claims_of: fn(&Vtep) -> Vec<String>,
+    is_marked: fn(&Node) -> bool,
+    /// Returns whether a holder lets the next claimant hold the part too.
+    yields: fn(&Node) -> bool,
+}
+
+const ADDRESSES: VtepPart = VtepPart {
+    claims_of: address_claims,
+    is_marked: |it| it.has_copied_address,
+    yields: is_dead,
+};
+
+const MACS: VtepPart = VtepPart {
+    claims_of: mac_claims,
+    is_marked: |it| it.has_copied_mac,
+    yields: |_| false,
+};
+
 /// Sets [`Node::has_copied_address`], [`Node::has_copied_mac`] and [`Node::has_copied_prefix`] in
 /// successive snapshots of the Nodes.
 #[derive(Debug, Default)]
@@ -57,8 +82,10 @@ pub(super) struct NodeClaims {
     /// The Nodes that have another's address, MAC and podCIDR.
     copiers: [BTreeSet<String>; 3],
     /// `IP ADDRESS NODE`, `MAC VNI FAMILY ADDRESS NODE` and `CIDR PREFIX NODE` for each claim and
-    /// its holder.
+    /// its holders.
     pub(super) held: BTreeSet<String>,
+    /// The order of arrival of the Nodes that claim one address or MAC, by entry as in `held`.
+    pub(super) positions: BTreeMap<String, usize>,
     /// The Node that loses a tie between two claims that are not held.
     pub(super) new_node: Option<String>,
 }
@@ -66,18 +93,22 @@ pub(super) struct NodeClaims {
 impl NodeClaims {
     pub(super) fn apply(&mut self, nodes: &mut Objects<String, Node>) {
         let before = std::mem::replace(&mut self.input, nodes.clone());
+        // Readiness changes often, and matters only between several claimants.
+        let is_contested = !self.positions.is_empty();
         let claims = |node: Option<&Arc<Node>>| {
             let node = node?;
             let vtep = node.vtep.as_ref();
             let vtep = vtep.map(|it| (it.addresses.clone(), it.vni, it.mac, it.mac6));
-            Some((vtep, node.prefixes.clone(), node.created))
+            let yields = is_contested && is_dead(node);
+            Some((vtep, node.prefixes.clone(), node.created, yields))
         };
         let mut changed: Vec<_> = changes(&before, nodes).map(|it| it.0.clone()).collect();
         if changes(&before, nodes).any(|(_, old, new)| claims(old) != claims(new)) {
             let held = std::mem::take(&mut self.held);
+            let positions = std::mem::take(&mut self.positions);
             let copiers = [
-                self.decide_vteps(&held, address_claims, |it| it.has_copied_address),
-                self.decide_vteps(&held, mac_claims, |it| it.has_copied_mac),
+                self.decide_vteps(&held, &positions, &ADDRESSES),
+                self.decide_vteps(&held, &positions, &MACS),
                 self.decide_prefixes(&held),
             ];
             for (old, new) in self.copiers.iter().zip(&copiers) {
@@ -117,30 +148,43 @@ impl NodeClaims {
         (node.created, self.new_node.as_deref() == Some(name))
     }
 
-    /// Records the holder of each address or MAC, given those that were `held`. Returns the other
+    /// Records the holders of each address or MAC, given the last decision. Returns the other
     /// claimants.
     fn decide_vteps(
         &mut self,
         held: &BTreeSet<String>,
-        claims_of: fn(&Vtep) -> Vec<String>,
-        is_marked: fn(&Node) -> bool,
+        positions: &BTreeMap<String, usize>,
+        part: &VtepPart,
     ) -> BTreeSet<String> {
         let mut claims = Vec::new();
         for (name, node) in &self.input {
-            for claim in node.vtep.iter().flat_map(claims_of) {
-                let is_new = !held.contains(&format!("{claim} {name}"));
-                // A Node from the cache has the previous agent's decision.
-                let rank = (is_new, is_marked(node), self.age(name, node));
-                claims.push((claim, rank, name));
+            for claim in node.vtep.iter().flat_map(part.claims_of) {
+                let entry = format!("{claim} {name}");
+                let is_new = !held.contains(&entry);
+                let position = positions.get(&entry).copied().unwrap_or(usize::MAX);
+                // A Node from the cache has the previous agent's decision. Of two holders, the
+                // one that yields came first.
+                let decided = ((part.is_marked)(node), !(part.yields)(node));
+                let rank = (is_new, position, decided, self.age(name, node));
+                claims.push((claim, rank, name, entry));
             }
         }
         claims.sort_unstable();
         claims.dedup();
         let mut copiers = BTreeSet::new();
         for claimants in claims.chunk_by(|(one, ..), (other, ..)| one == other) {
-            let (claim, _, holder) = &claimants[0];
-            self.held.insert(format!("{claim} {holder}"));
-            copiers.extend(claimants[1..].iter().map(|(.., name)| String::clone(name)));
+            let mut is_taken = false;
+            for (position, (.., name, entry)) in claimants.iter().enumerate() {
+                if is_taken {
+                    copiers.insert(String::clone(name));
+                } else {
+                    self.held.insert(entry.clone());
+                    is_taken = !(part.yields)(&self.input[*name]);
+                }
+                if claimants.len() > 1 {
+                    self.positions.insert(entry.clone(), position);
+                }
+            }
         }
         copiers
     }
