@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::common::{AgentSetup, Namespace, Process, Testbed, ingress, wait_for};
+use crate::common::{AgentSetup, Namespace, Process, Testbed, ingress, run_ok, wait_for};
 
 const TOKEN: &str = "0123456789abcdef-first";
 const OTHER_TOKEN: &str = "0123456789abcdef-second";
@@ -55,6 +55,13 @@ fn the_agent_gives_names_only_to_local_clients_and_for_the_token() {
     });
     assert!(has_names(host, "http://[::1]:7951", "X: y"));
     assert!(!has_names(host, local, "X-Forwarded-For: 192.0.2.2"));
+    for (at, token) in [(local, ""), ("http://[::1]:7951", ""), (local, TOKEN)] {
+        let mut curl = host.command("setpriv");
+        curl.args(["--reuid=65534", "curl", "--silent", "--noproxy", "*"]);
+        let text = run_ok(curl.args(["--header", &bearer(token), &format!("{at}/metrics")]));
+        assert!(text.contains("viaduct_ready "), "{text}");
+        assert_eq!(text.contains("salaries"), token == TOKEN, "nobody at {at}");
+    }
     for from in [outside, &pod.namespace] {
         assert!(has_names(from, remote, &bearer(TOKEN)));
         assert!(!has_names(from, remote, "X-Forwarded-For: 127.0.0.1"));

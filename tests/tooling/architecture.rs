@@ -41,7 +41,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("pktgen", "router encap"),
     ("router", "fib ir encap mounts netlink-client"),
     ("wireguard", "encap"),
-    ("process", "config"),
+    ("process", "config netlink-client"),
     ("fib", "encap"),
     ("api", ""),
     ("balancer", ""),

@@ -1,9 +1,9 @@
 //! Decides which HTTP clients may learn the names of pods, namespaces, Services and policies.
 //!
 //! Every pod and every host on the underlay can reach the metrics and health ports. A client gets
-//! names only if it connects over loopback, or sends the operator's bearer token (RFC 6750). A
-//! client without a token is anonymous. A wrong token gets status 401 for the metrics, so that the
-//! scraper reports it.
+//! names only if it is root or this process's user on loopback, or sends the operator's bearer
+//! token (RFC 6750). Another client without a token is anonymous. A wrong token gets status 401 for
+//! the metrics, so that the scraper reports it.
 
 use std::path::Path;
 use std::{fs, io};
@@ -11,9 +11,11 @@ use std::{fs, io};
 use hyper::header::{AUTHORIZATION, FORWARDED, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response, StatusCode};
 use ring::hmac;
+use rustix::process::getuid;
 use viaduct_config::MetricsConfig;
 
-use crate::http::{ClientAddress, text_response};
+use crate::http::{Addresses, text_response};
+use crate::socket_owner::tcp_client_uid;
 
 /// The token file without `metrics.token_file`. The DaemonSets mount a Secret there.
 const DEFAULT_TOKEN_FILE: &str = "/etc/viaduct-metrics/token";
@@ -30,13 +32,16 @@ pub enum Access {
 }
 
 impl Access {
-    /// Grants full access to a process of this host, unless it is a proxy for another client.
+    /// Grants full access to a process of root or of this user on this host, unless it is a proxy
+    /// for another client.
     pub fn by_address<B>(request: &Request<B>) -> Self {
-        let client = request.extensions().get::<ClientAddress>();
-        let is_local = client.is_some_and(|it| it.0.to_canonical().is_loopback());
+        let addresses = request.extensions().get::<Addresses>();
+        let local = addresses.filter(|it| it.client.ip().to_canonical().is_loopback());
+        let uid = local.and_then(|it| tcp_client_uid(it.client, it.server).ok());
+        let is_trusted = uid.is_some_and(|it| it == 0 || it == getuid().as_raw());
         let headers = request.headers();
         let is_proxied = headers.contains_key(FORWARDED) || headers.contains_key("x-forwarded-for");
-        if is_local && !is_proxied {
+        if is_trusted && !is_proxied {
             Self::Full
         } else {
             Self::Anonymous
@@ -44,7 +49,7 @@ impl Access {
     }
 
     /// Also grants full access to a client with the token. The file is read for each request, so a
-    /// new token needs no restart. Returns `None` if a remote client sends a wrong token.
+    /// new token needs no restart. Returns `None` if another client sends a wrong token.
     pub fn by_address_or_token<B>(request: &Request<B>, config: &MetricsConfig) -> Option<Self> {
         let access = Self::by_address(request);
         let Some(given) = bearer_token(request).filter(|_| access == Self::Anonymous) else {
@@ -86,7 +91,7 @@ fn read_token(config: &MetricsConfig) -> Result<Option<String>, String> {
         Err(error) => error.to_string(),
     };
     Err(format!(
-        "cannot use the metrics token in {}, so only local scrapers get names: {why}",
+        "cannot use the metrics token in {}, so only root on this host gets names: {why}",
         path.display()
     ))
 }

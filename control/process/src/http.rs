@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
-use std::net::{self, IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{self, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -33,9 +33,12 @@ const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// The delay after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The client's IP address, which every request has as an extension.
+/// The addresses of a request's connection, which it has as an extension.
 #[derive(Clone, Copy)]
-pub(crate) struct ClientAddress(pub(crate) IpAddr);
+pub(crate) struct Addresses {
+    pub(crate) client: SocketAddr,
+    pub(crate) server: SocketAddr,
+}
 
 /// The thread that runs the HTTP servers. Dropping the handle stops and joins it.
 pub struct HttpThread {
@@ -158,8 +161,7 @@ pub async fn accept<F>(
                     }
                 }
                 let sent_request = Arc::<AtomicBool>::default();
-                let client = ClientAddress(peer.ip());
-                let serving = serve_client(stream, client, handler.clone(), Arc::clone(&sent_request));
+                let serving = serve_client(stream, peer, handler.clone(), Arc::clone(&sent_request));
                 connections.push_back(HttpConnection { task: clients.spawn(serving), sent_request });
             }
             Some(_) = clients.join_next() => {}
@@ -176,14 +178,19 @@ struct HttpConnection {
 
 async fn serve_client<F>(
     stream: TcpStream,
-    client: ClientAddress,
+    client: SocketAddr,
     handler: impl Fn(Request<Incoming>) -> F,
     sent_request: Arc<AtomicBool>,
 ) where
     F: Future<Output = Response<String>>,
 {
+    let Ok(server) = stream.local_addr() else {
+        return;
+    };
     let answer = service_fn(|mut request: Request<Incoming>| {
-        request.extensions_mut().insert(client);
+        request
+            .extensions_mut()
+            .insert(Addresses { client, server });
         sent_request.store(true, Ordering::Relaxed);
         let answer = handler(request);
         async { Ok::<_, Infallible>(answer.await) }
@@ -206,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    const LOCALHOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    const LOCALHOST: SocketAddr = SocketAddr::new(net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
     /// Runs `test` against an HTTP server whose responses are `length` bytes long.
     async fn with_server<T: Future<Output = ()>>(

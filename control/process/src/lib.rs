@@ -10,4 +10,5 @@ pub mod log;
 pub mod page;
 pub mod rlimits;
 pub mod signals;
+mod socket_owner;
 pub mod version;
