@@ -10,8 +10,8 @@ use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::common::{
-    Namespace, Pod, SERVICE, TestAttachMode, Topology, address_echo_server, kernel_version,
-    probe_addresses, wait_for,
+    AgentSetup, Namespace, Pod, SERVICE, TestAttachMode, Testbed, Topology, address_echo_server,
+    kernel_version, probe_addresses, wait_for,
 };
 
 const NODE: &str = "192.0.2.1";
@@ -224,6 +224,53 @@ fn full_table_of_assured_flows_denies_only_their_pod() {
     node.run("conntrack -F");
     wait_for("the end of the denial", || {
         connects(app) && !cluster.agents[0].problems_text().contains(&report)
+    });
+}
+
+#[test]
+fn full_table_of_several_pods_denies_only_their_namespace() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let names = ["heavy", "second", "third", "fourth", "idle", "other"];
+    let mut hosts = 2..;
+    let pods = names.map(|it| bed.pod(&node, it, hosts.next().expect("a number")));
+    let mut agent = bed.agent_with(&node, &pods.each_ref(), &[], &AgentSetup::default());
+    agent.reload(|config| {
+        pods.iter().fold(config, |config, pod| {
+            let line = format!("interface = \"{}\"\n", pod.interface);
+            let namespace = if line.contains("other") {
+                "shop"
+            } else {
+                "tenant"
+            };
+            assert!(config.contains(&line), "{config}");
+            config.replace(&line, &format!("{line}namespace = '{namespace}'\n"))
+        })
+    });
+    let ([heavy, second, third, fourth, idle, other], node) = (&pods, &node.namespace);
+    let (load, _server) = (Load::new(node), address_echo_server(node));
+    agent.stop();
+    agent.start();
+    wait_for("the pods' network", || pods.iter().all(connects));
+    agent.kill();
+    load.pin(heavy, 0..86);
+    load.pin(second, 0..2);
+    assert!(connects(idle), "there is room");
+    load.pin(second, 2..14);
+    load.pin(third, 0..12);
+    load.pin(fourth, 0..12);
+    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
+    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
+    assert!((90..98).contains(&percent), "{percent} % are assured");
+    assert!(!connects(idle));
+    assert!((0..50).all(|_| connects(other)));
+
+    agent.start();
+    node.run("conntrack -F");
+    wait_for("the end of the denial", || connects(idle));
+    wait_for("the slots to be freed", || {
+        let slots = node.run("nft list set inet viaduct quota_namespace_slots");
+        !slots.contains("expires")
     });
 }
 

@@ -83,6 +83,13 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the pod's namespace, if it is configured or its name is `NAMESPACE/NAME`.
+    #[must_use]
+    pub fn namespace(&self) -> Option<&str> {
+        let configured = self.identity.as_ref().map(|it| &*it.namespace);
+        configured.or_else(|| Some(self.name.split_once('/')?.0))
+    }
+
     /// Returns whether the pod's network has a kernel fallback, which serves only the default
     /// network. `is_enabled` is the node's setting.
     #[must_use]

@@ -51,8 +51,8 @@ pub(super) fn quota_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let local = (view.agent.interfaces.iter()).find(|it| it.has_source(*address));
         let pod = local.map_or("on another node", |it| &it.name);
         let text = format!(
-            "the conntrack table is nearly full, and the pod {pod} ({address}) is above its share: \
-             its new connections are dropped"
+            "the conntrack table is nearly full, and the pod {pod} ({address}) is above its share, \
+             or its own or its server's namespace is: its new connections are dropped"
         );
         NodeProblem::minor(
             Subject::Kernel,

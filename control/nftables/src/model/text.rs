@@ -331,6 +331,7 @@ fn type_name(field: Field) -> Option<&'static str> {
         DataType::Port => "inet_service",
         DataType::Interface => "ifname",
         DataType::Mark => "mark",
+        DataType::TcClass => "classid",
         _ => return None,
     })
 }

@@ -185,6 +185,7 @@ fn typeof_expression(fields: &[Field]) -> Option<Vec<u8>> {
             let [offset, size] = [offset, size].map(|bytes| 8 * u32::from(bytes));
             (PAYLOAD, vec![0, 0, 3, offset, size])
         }
+        Field::Priority => (META, vec![2]),
         Field::Mark => (META, vec![3]),
         Field::L4Proto => (META, vec![16]),
         Field::Random(modulus) => (NUMGEN, vec![1, modulus, 0]),

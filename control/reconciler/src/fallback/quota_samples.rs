@@ -17,6 +17,7 @@ use viaduct_nftables::{Family, KernelSets, NftError};
 
 use super::closed_connections;
 use crate::ruleset::conntrack_quota::crowding::{ID_SETS, RECENT_SLOTS};
+use crate::ruleset::conntrack_quota::namespaces::{NAMESPACE_OWNERS, NAMESPACE_SLOTS};
 use crate::ruleset::conntrack_quota::{
     BLOCKED, DENIED, FULL, OVERFLOW, SAMPLES, SLOT_OWNERS, SLOTS, named, sampling_intervals, slot,
 };
@@ -100,6 +101,12 @@ pub(super) async fn prune(sets: &KernelSets, table_size: u32) -> io::Result<()> 
     for name in &names {
         stale.extend(sets.keys(name).await.map_err(io::Error::other)?);
     }
+    let owners = (sets.keys(NAMESPACE_OWNERS).await).map_err(io::Error::other)?;
+    stale.extend(
+        owners
+            .iter()
+            .filter_map(|it| it.last_chunk::<4>().map(Vec::from)),
+    );
     let [interval, slot_interval] = sampling_intervals(table_size);
     retain_conntrack_entries(|entry| {
         let id = u32::from_be_bytes(entry.id);
@@ -122,7 +129,23 @@ pub(super) async fn prune(sets: &KernelSets, table_size: u32) -> io::Result<()> 
     for name in names {
         (sets.delete(name, |key| stale.contains(key)).await).map_err(io::Error::other)?;
     }
-    Ok(())
+    (free_namespace_slots(sets, |id| stale.contains(&id[..])).await).map_err(io::Error::other)
+}
+
+/// Frees the namespaces' slots whose owners have been deleted.
+async fn free_namespace_slots(
+    sets: &KernelSets,
+    is_deleted: impl Fn(&[u8; 4]) -> bool,
+) -> Result<(), NftError> {
+    let (mut owners, mut slots) = (BTreeSet::new(), BTreeSet::new());
+    for owner in sets.keys(NAMESPACE_OWNERS).await? {
+        if let Some((namespace, id)) = owner.split_last_chunk().filter(|it| is_deleted(it.1)) {
+            slots.insert([namespace, &slot(*id)].concat());
+            owners.insert(owner);
+        }
+    }
+    (sets.delete(NAMESPACE_SLOTS, |key| slots.contains(key))).await?;
+    (sets.delete(NAMESPACE_OWNERS, |key| owners.contains(key))).await
 }
 
 /// Removes the elements of deleted pods, whose conntrack entries had these `ids`.
@@ -141,5 +164,5 @@ pub(super) async fn forget(
             sets.delete(&named(name, family), is_stale).await?;
         }
     }
-    Ok(())
+    free_namespace_slots(sets, |id| ids.contains(id)).await
 }

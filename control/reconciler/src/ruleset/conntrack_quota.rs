@@ -18,10 +18,11 @@
 //!   the pod's packets of that protocol are dropped before conntrack.
 //!
 //! The agent removes the samples of entries that are deleted (`fallback/quota_samples.rs`).
-//! [`crowding`] covers the entries that are not pinned.
+//! [`crowding`] covers the entries that are not pinned, and [`namespaces`] several pods together.
 
 mod clients;
 pub(crate) mod crowding;
+pub(crate) mod namespaces;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -33,6 +34,7 @@ use viaduct_nftables::{
 
 use self::clients::Clients;
 use self::crowding::{RECENT_SLOTS, RECORD_ASSURED};
+use self::namespaces::OVERFULL;
 use super::node_sets::NodeSets;
 use super::notrack;
 use crate::options::{InterfaceOptions, NetworkOptions};
@@ -43,6 +45,8 @@ const ADMIT: &str = "quota_admit";
 const BLOCK: &str = "quota_block";
 /// The chain that adds a flow's client to [`BLOCKED`], if it is above its share.
 pub(super) const BLOCK_CLIENT: &str = "quota_block_client";
+/// The chain that adds it in any case.
+const BLOCK_NOW: &str = "quota_block_now";
 const CHECK_SHARE: &str = "quota_check_share";
 const PROBE: &str = "quota_probe";
 const RECORD: &str = "quota_record";
@@ -159,11 +163,19 @@ pub(super) fn fill(
     add_sets(table, &families, conntrack.size / interval);
     let closed = conntrack.is_closed().then(&is_sampled(slot_interval));
     let mut rare = vec![closed.then(&update_sample(CLOSED, conntrack.closed_timeout))];
+    rare.push(is_sampled(slot_interval).then(&namespaces::record()));
+    namespaces::fill(table, &families, pods, conntrack, conntrack.size / interval);
     let clients = Clients::all(table, network, nodes, pods);
     let (mut deny, mut block, mut check) = (Vec::new(), Vec::new(), Vec::new());
     for it in &clients {
         rare.push((is_sampled(slot_interval).then(&it.opened())).jump(it.chain(RECORD_SLOT)));
-        table.add_chain(it.chain(RECORD_SLOT), record_slot(it, conntrack));
+        let slots = Slots {
+            set: &named(SLOTS, it.family),
+            client: it.opener(),
+            owners: SLOT_OWNERS,
+            owner: CtId.into(),
+        };
+        table.add_chain(it.chain(RECORD_SLOT), record_slot(&slots, conntrack));
         deny.push((it.sent()).update_set(named(DENIED, it.family), it.sender(), None, seconds(30)));
         let blocked = (it.sent()).in_set(it.sender().concat(L4Proto), named(BLOCKED, it.family));
         block.push(blocked.goto(CHAIN));
@@ -180,7 +192,7 @@ pub(super) fn fill(
     deny.extend(Family::ALL.map(|it| Rule::new().is(IpFamily, it).drop(RuleDrop::ConntrackQuota)));
     table.add_chain(CHAIN, Chain::new(deny));
     table.add_chain(RECORD, record(rare, conntrack));
-    table.add_chain(BLOCK_CLIENT, block_client(&clients));
+    add_block_client(table, &clients);
     for set in [SAMPLES, OVERFLOW] {
         let rules = follow_timeout(|timeout| update_sample(set, timeout));
         table.add_chain(timeout_chain(set), Chain::new(rules));
@@ -211,7 +223,7 @@ fn add_sets(table: &mut Table, families: &[Family], samples: u32) {
     ] {
         table.add_set(name, Set::new([Field::INDEX]).dynamic(size));
     }
-    for name in [FULL, PROBING] {
+    for name in [FULL, PROBING, OVERFULL] {
         // A removed element takes up room until the set's next garbage collection.
         table.add_set(name, Set::new([Mark]).dynamic(samples));
     }
@@ -244,42 +256,56 @@ fn record(mut rules: Vec<Rule>, conntrack: ConntrackTable) -> Chain {
             .update_set(FULL, flag(), None, LONGEST)
             .update_set(PROBING, flag(), None, LONGEST),
         add(OVERFLOW),
+        Rule::new().update_set(OVERFULL, flag(), None, LONGEST),
         Rule::new().goto(BLOCK_CLIENT),
     ]);
     Chain::new(rules)
 }
 
-fn block_client(clients: &[Clients]) -> Chain {
-    let mut rules = vec![Rule::new().jump(CHECK_SHARE)];
-    rules.extend(clients.iter().map(|it| {
+fn add_block_client(table: &mut Table, clients: &[Clients]) {
+    let check = [
+        namespaces::block(),
+        Rule::new().jump(CHECK_SHARE),
+        Rule::new().goto(BLOCK_NOW),
+    ];
+    table.add_chain(BLOCK_CLIENT, Chain::new(check));
+    let block = clients.iter().map(|it| {
         let key = it.opener().concat(L4Proto);
         (it.opened()).update_set(named(BLOCKED, it.family), key, None, seconds(10))
-    }));
-    Chain::new(rules)
+    });
+    table.add_chain(BLOCK_NOW, Chain::new(block));
 }
 
-/// Returns the client and the [`slot`] of a packet's entry.
-fn slot_key(clients: &Clients) -> Expr {
-    clients.opener().concat(CtId.masked(slot([u8::MAX; 4])))
+/// Returns `client` and the [`slot`] of a packet's entry.
+fn slot_key(client: Expr) -> Expr {
+    client.concat(CtId.masked(slot([u8::MAX; 4])))
+}
+
+/// The sets and keys of one kind of client's slots.
+struct Slots<'a> {
+    set: &'a str,
+    client: Expr,
+    /// The set of the entries that occupy a slot.
+    owners: &'a str,
+    owner: Expr,
 }
 
 /// Returns the chain that gives a free slot to an entry. Only that entry can release the slot, or a
 /// pod's short connections would hide its long ones.
-fn record_slot(clients: &Clients, conntrack: ConntrackTable) -> Chain {
+fn record_slot(slots: &Slots<'_>, conntrack: ConntrackTable) -> Chain {
     let is_closed = || conntrack.is_closed();
-    let slots = &*named(SLOTS, clients.family);
-    let key = || slot_key(clients);
+    let (key, owner) = (|| slot_key(slots.client.clone()), || slots.owner.clone());
     let update = |timeout| {
         Rule::new()
-            .update_set(slots, key(), None, timeout)
-            .update_set(SLOT_OWNERS, CtId, None, timeout)
+            .update_set(slots.set, key(), None, timeout)
+            .update_set(slots.owners, owner(), None, timeout)
     };
     let rules = [
         Rule::new()
-            .in_set(key(), slots)
-            .not_in_set(CtId, SLOT_OWNERS)
+            .in_set(key(), slots.set)
+            .not_in_set(owner(), slots.owners)
             .return_to_caller(),
-        (is_closed().in_set(CtId, SLOT_OWNERS)).then(&update(RELEASED)),
+        (is_closed().in_set(owner(), slots.owners)).then(&update(RELEASED)),
         is_closed().return_to_caller(),
         update(LONGEST),
     ];
@@ -287,16 +313,23 @@ fn record_slot(clients: &Clients, conntrack: ConntrackTable) -> Chain {
 }
 
 /// Returns the rules that accept a packet unless its flow's client is above its share.
-fn check_share(clients: &Clients) -> impl Iterator<Item = Rule> {
-    let is_empty = move |group| {
-        (0..GROUPS).fold(Rule::new(), |rule, index| {
-            let number = Constant(u32::from_ne_bytes(slot([group * GROUPS + index; 4])));
-            let key = || clients.opener().concat(number);
-            rule.not_in_set(key(), named(SLOTS, clients.family))
-                .not_in_set(key(), named(RECENT_SLOTS, clients.family))
-        })
-    };
-    (0..GROUPS).map(move |group| is_empty(group).accept())
+fn check_share(clients: &Clients) -> [Rule; GROUPS as usize] {
+    let [slots, recent] = [SLOTS, RECENT_SLOTS].map(|it| named(it, clients.family));
+    empty_groups(&clients.opener(), &[&slots, &recent]).map(Rule::accept)
+}
+
+/// Returns a rule for each group, which matches if `client` has none of its slots in `sets`.
+fn empty_groups(client: &Expr, sets: &[&str]) -> [Rule; GROUPS as usize] {
+    let mut numbers = (0..).map(|it| Constant(u32::from_ne_bytes(slot([it; 4]))));
+    std::array::from_fn(|_| {
+        let mut rule = Rule::new();
+        for number in numbers.by_ref().take(GROUPS.into()) {
+            for set in sets {
+                rule = rule.not_in_set(client.clone().concat(number), *set);
+            }
+        }
+        rule
+    })
 }
 
 /// Returns the chain for new flows while [`FULL`] is set.
@@ -304,6 +337,7 @@ fn admit(families: &[Family]) -> Chain {
     let is_probing = Rule::new().in_set(flag(), PROBING);
     let mut rules = vec![
         is_probing.then(&has_room(0..PROBES / 2)).jump(PROBE),
+        namespaces::admit(),
         Rule::new().jump(CHECK_SHARE),
     ];
     rules.extend((families.iter()).map(|&it| Rule::new().is(IpFamily, it).goto(CHAIN)));
@@ -315,7 +349,8 @@ fn probe() -> Chain {
     // The flag stays until the kernel has collected the probes.
     Chain::new([has_room(PROBES / 2..PROBES)
         .delete_from_set(PROBING, flag(), None)
-        .update_set(FULL, flag(), None, seconds(3))])
+        .update_set(FULL, flag(), None, seconds(3))
+        .delete_from_set(OVERFULL, flag(), None)])
 }
 
 /// Adds short-lived elements to [`SAMPLES`], and matches if all fit.
@@ -347,7 +382,7 @@ pub(super) fn is_sampled(interval: u32) -> Rule {
     Rule::new().is(CtId.masked((interval - 1).to_be_bytes()), [0_u8; 4])
 }
 
-/// Returns the only key of [`FULL`] and [`PROBING`].
+/// Returns the only key of [`FULL`], [`PROBING`] and [`OVERFULL`].
 pub(super) fn flag() -> Expr {
     Mark.masked(0_u32)
 }

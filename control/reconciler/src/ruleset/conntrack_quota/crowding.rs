@@ -102,12 +102,13 @@ pub(super) fn fill(table: &mut Table, clients: &[Clients], conntrack: ConntrackT
     for it in clients {
         let slots = named(RECENT_SLOTS, it.family);
         let gets_slot = || is_sampled(slot_interval).then(&it.opened());
-        let occupy = |timeout| Rule::new().update_set(&*slots, slot_key(it), None, timeout);
+        let occupy =
+            |timeout| Rule::new().update_set(&*slots, slot_key(it.opener()), None, timeout);
         let closed = is_closed().then(&gets_slot());
         assured.push(closed.then(&occupy(conntrack.closed_timeout)));
         unanswered.extend([
             is_tcp().then(&gets_slot()).then(&occupy(TCP_TIMEOUT)),
-            (gets_slot().not_in_set(slot_key(it), &*slots))
+            (gets_slot().not_in_set(slot_key(it.opener()), &*slots))
                 .then(&occupy(TCP_TIMEOUT))
                 .then(&occupy(DATAGRAM_TIMEOUT)),
         ]);
