@@ -10,8 +10,8 @@ use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::common::{
-    AgentSetup, Namespace, Pod, SERVICE, TestAttachMode, Testbed, Topology, address_echo_server,
-    kernel_version, probe_addresses, wait_for,
+    AgentSetup, Namespace, Pod, SERVICE, TestAgent, TestAttachMode, Testbed, Topology,
+    address_echo_server, kernel_version, probe_addresses, wait_for,
 };
 
 const NODE: &str = "192.0.2.1";
@@ -45,6 +45,15 @@ struct Load {
     source: fn(u16) -> Ipv4Addr,
 }
 
+fn bind_servers(at: &Namespace, address: &str) -> Vec<UdpSocket> {
+    let bind = |port: u16| {
+        let socket = UdpSocket::bind((address, 20_000 + port)).expect("a socket");
+        socket.set_nonblocking(true).expect("a flag");
+        socket
+    };
+    at.enter(|| (0..SERVERS).map(bind).collect())
+}
+
 impl Load {
     fn new(node: &Namespace) -> Self {
         for name in ["timeout", "timeout_stream"] {
@@ -52,13 +61,8 @@ impl Load {
                 "sysctl -qw net.netfilter.nf_conntrack_udp_{name}=900"
             ));
         }
-        let bind = |port: u16| {
-            let socket = UdpSocket::bind((NODE, 20_000 + port)).expect("a socket");
-            socket.set_nonblocking(true).expect("a flag");
-            socket
-        };
         Self {
-            servers: node.enter(|| (0..SERVERS).map(bind).collect()),
+            servers: bind_servers(node, NODE),
             table_size: sysctl(node, "max"),
             source: |_| Ipv4Addr::UNSPECIFIED,
         }
@@ -108,11 +112,13 @@ impl Load {
 
     /// Sends a datagram on each of a pod's flows.
     fn send(&self, pod: &Pod, percent: Range<usize>, is_answered: bool) {
+        let node = NODE.parse().expect("an IP");
         pod.namespace.enter(|| {
             for port in self.ports(percent) {
                 let client = UdpSocket::bind(((self.source)(port), port)).expect("a socket");
                 for server in &self.servers {
-                    let to = server.local_addr().expect("an address");
+                    let port = server.local_addr().expect("an address").port();
+                    let to = SocketAddr::new(node, port);
                     client.send_to(&[0], to).expect("a datagram");
                     if let (Ok((_, from)), true) = (server.recv_from(&mut [0]), is_answered) {
                         server.send_to(&[0], from).expect("a reply");
@@ -120,6 +126,13 @@ impl Load {
                 }
             }
         });
+    }
+
+    #[track_caller]
+    fn assert_quota_has_held(&self, node: &Namespace) {
+        let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
+        let percent = assured.trim().parse::<usize>().expect("a count") * 100 / self.table_size;
+        assert!((90..98).contains(&percent), "{percent} % are assured");
     }
 
     /// Opens flows, and then makes them assured.
@@ -201,9 +214,7 @@ fn full_table_of_assured_flows_denies_only_their_pod() {
     cluster.agents[0].start();
     cluster.agents[0].kill();
     load.pin(app, 86..99);
-    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
-    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
-    assert!((90..98).contains(&percent), "{percent} % are assured");
+    load.assert_quota_has_held(node);
     assert!(!connects(app));
     assert!((0..50).all(|_| connects(near)));
     let (mut accepted, _) = listener.accept().expect("a connection");
@@ -227,14 +238,8 @@ fn full_table_of_assured_flows_denies_only_their_pod() {
     });
 }
 
-#[test]
-fn full_table_of_several_pods_denies_only_their_namespace() {
-    let mut bed = Testbed::new();
-    let node = bed.node(1, 1);
-    let names = ["heavy", "second", "third", "fourth", "idle", "other"];
-    let mut hosts = 2..;
-    let pods = names.map(|it| bed.pod(&node, it, hosts.next().expect("a number")));
-    let mut agent = bed.agent_with(&node, &pods.each_ref(), &[], &AgentSetup::default());
+/// Puts the pod `other` into one namespace, and the rest into another.
+fn assign_namespaces(agent: &mut TestAgent, pods: &[Pod]) {
     agent.reload(|config| {
         pods.iter().fold(config, |config, pod| {
             let line = format!("interface = \"{}\"\n", pod.interface);
@@ -247,10 +252,22 @@ fn full_table_of_several_pods_denies_only_their_namespace() {
             config.replace(&line, &format!("{line}namespace = '{namespace}'\n"))
         })
     });
-    let ([heavy, second, third, fourth, idle, other], node) = (&pods, &node.namespace);
-    let (load, _server) = (Load::new(node), address_echo_server(node));
+    // A start ends after the table is written.
     agent.stop();
     agent.start();
+}
+
+#[test]
+fn full_table_of_several_pods_denies_only_their_namespace() {
+    let mut bed = Testbed::new();
+    let node = bed.node(1, 1);
+    let names = ["heavy", "second", "third", "fourth", "idle", "other"];
+    let mut hosts = 2..;
+    let pods = names.map(|it| bed.pod(&node, it, hosts.next().expect("a number")));
+    let mut agent = bed.agent_with(&node, &pods.each_ref(), &[], &AgentSetup::default());
+    assign_namespaces(&mut agent, &pods);
+    let ([heavy, second, third, fourth, idle, other], node) = (&pods, &node.namespace);
+    let (load, _server) = (Load::new(node), address_echo_server(node));
     wait_for("the pods' network", || pods.iter().all(connects));
     agent.kill();
     load.pin(heavy, 0..86);
@@ -259,9 +276,7 @@ fn full_table_of_several_pods_denies_only_their_namespace() {
     load.pin(second, 2..14);
     load.pin(third, 0..12);
     load.pin(fourth, 0..12);
-    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
-    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
-    assert!((90..98).contains(&percent), "{percent} % are assured");
+    load.assert_quota_has_held(node);
     assert!(!connects(idle));
     assert!((0..50).all(|_| connects(other)));
 
@@ -271,6 +286,42 @@ fn full_table_of_several_pods_denies_only_their_namespace() {
     wait_for("the slots to be freed", || {
         let slots = node.run("nft list set inet viaduct quota_namespace_slots");
         !slots.contains("expires")
+    });
+}
+
+#[test]
+fn full_table_of_dnated_flows_denies_only_their_clients() {
+    let mut bed = Testbed::new();
+    let (node, outside) = (bed.node(1, 1), bed.node(2, 1));
+    let pods = [bed.pod(&node, "server", 2), bed.pod(&node, "other", 3)];
+    let mut client = bed.pod(&outside, "client", 2);
+    client.namespace = outside.namespace.clone();
+    let mut agent = bed.agent_with(&node, &pods.each_ref(), &[], &AgentSetup::default());
+    assign_namespaces(&mut agent, &pods);
+    let ([server, other], node) = (&pods, &node.namespace);
+    node.run(&format!(
+        "nft add table ip proxy ; add chain ip proxy in {{ type nat hook prerouting priority dstnat ; }} ; \
+         add rule ip proxy in udp dport 20000-20255 dnat to {} ; \
+         add rule ip proxy in tcp dport 30080 dnat to {}:8080",
+        server.v4(), other.v4()
+    ));
+    let (mut load, _server) = (Load::new(node), address_echo_server(node));
+    let _other = address_echo_server(&other.namespace);
+    load.servers = bind_servers(&server.namespace, &server.v4());
+    wait_for("the pods' network", || pods.iter().all(connects));
+    agent.kill();
+    load.pin(&client, 0..88);
+    for from in (88..100).step_by(2) {
+        load.pin(&client, from..from + 2);
+    }
+    load.assert_quota_has_held(node);
+    assert!((0..50).all(|_| connects(other) && connects(server)));
+    assert!(probe_addresses(&client.namespace, NODE, 30080).is_some());
+    agent.start();
+    let report = format!("({}) is above its share", server.v4());
+    wait_for("the report", || {
+        load.send(&client, 100..101, false);
+        agent.problems_text().contains(&report)
     });
 }
 
@@ -290,9 +341,7 @@ fn full_table_of_granted_sources_denies_only_their_pod() {
     });
     load.pin(app, 0..86);
     load.pin(app, 86..99);
-    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
-    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
-    assert!((90..98).contains(&percent), "{percent} % are assured");
+    load.assert_quota_has_held(node);
     assert!((0..50).all(|_| connects(near)));
     wait_for("the report", || {
         load.send(app, 99..100, false);
@@ -310,9 +359,7 @@ fn full_table_of_held_back_handshakes_denies_only_their_pod() {
     cluster.agents[0].kill();
     load.send_tcp(app, node, 0..100, &CONNECTION[..2]);
     load.send_tcp(app, node, 0..100, &CONNECTION[2..3]);
-    let assured = node.run("grep -c ASSURED /proc/net/nf_conntrack");
-    let percent = assured.trim().parse::<usize>().expect("a count") * 100 / load.table_size;
-    assert!((90..98).contains(&percent), "{percent} % are assured");
+    load.assert_quota_has_held(node);
     assert!(!connects(app));
     wait_for("another pod's connection", || connects(near));
 }

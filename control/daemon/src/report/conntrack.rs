@@ -52,7 +52,7 @@ pub(super) fn quota_problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
         let pod = local.map_or("on another node", |it| &it.name);
         let text = format!(
             "the conntrack table is nearly full, and the pod {pod} ({address}) is above its share, \
-             or its own or its server's namespace is: its new connections are dropped"
+             alone or with its namespace or its server: new connections are dropped"
         );
         NodeProblem::minor(
             Subject::Kernel,

@@ -36,7 +36,7 @@ use self::clients::Clients;
 use self::crowding::{RECENT_SLOTS, RECORD_ASSURED};
 use self::namespaces::OVERFULL;
 use super::node_sets::NodeSets;
-use super::notrack;
+use super::{interlock, notrack};
 use crate::options::{InterfaceOptions, NetworkOptions};
 
 /// The chain that drops and counts the packets above the quota.
@@ -150,7 +150,8 @@ pub(super) struct QuotaRules {
     pub(super) admit: Vec<Rule>,
 }
 
-/// Adds the quota for local and remote pods. Call this after [`notrack::fill`].
+/// Adds the quota for local and remote pods. Call this after [`notrack::fill`] and
+/// [`interlock::fill`].
 pub(super) fn fill(
     table: &mut Table,
     network: &NetworkOptions,
@@ -176,7 +177,7 @@ pub(super) fn fill(
             owner: CtId.into(),
         };
         table.add_chain(it.chain(RECORD_SLOT), record_slot(&slots, conntrack));
-        deny.push((it.sent()).update_set(named(DENIED, it.family), it.sender(), None, seconds(30)));
+        deny.push(it.sent().then(&report_denied(it.family, it.sender())));
         let blocked = (it.sent()).in_set(it.sender().concat(L4Proto), named(BLOCKED, it.family));
         block.push(blocked.goto(CHAIN));
         if it.is_granted() {
@@ -206,6 +207,8 @@ pub(super) fn fill(
     let mut admit = crowding::fill(table, &clients, conntrack);
     // Only a flow's first packet has an unconfirmed entry.
     let is_first = Rule::new().is_not(CtStatus.masked(Value::CONFIRMED), Value::CONFIRMED);
+    let admit_namespace = is_first.clone().then(&namespaces::admit());
+    table.prepend_rule(interlock::AFTER_DNAT, admit_namespace);
     admit.push(is_first.in_set(flag(), FULL).goto(ADMIT));
     let sent = Chain::filter(Hook::Output, priority::MANGLE + 1, [sample.clone()]);
     table.add_chain("quota_out", sent);
@@ -260,6 +263,10 @@ fn record(mut rules: Vec<Rule>, conntrack: ConntrackTable) -> Chain {
         Rule::new().goto(BLOCK_CLIENT),
     ]);
     Chain::new(rules)
+}
+
+fn report_denied(family: Family, address: Expr) -> Rule {
+    Rule::new().update_set(named(DENIED, family), address, None, seconds(30))
 }
 
 fn add_block_client(table: &mut Table, clients: &[Clients]) {
@@ -337,7 +344,6 @@ fn admit(families: &[Family]) -> Chain {
     let is_probing = Rule::new().in_set(flag(), PROBING);
     let mut rules = vec![
         is_probing.then(&has_room(0..PROBES / 2)).jump(PROBE),
-        namespaces::admit(),
         Rule::new().jump(CHECK_SHARE),
     ];
     rules.extend((families.iter()).map(|&it| Rule::new().is(IpFamily, it).goto(CHAIN)));

@@ -15,6 +15,8 @@ use viaduct_policy::ruleset::{FROM_POD, FROM_POD_BEFORE_IPVS};
 
 use super::of_family;
 
+/// The base chain between DNAT and routing.
+pub(super) const AFTER_DNAT: &str = "interlock";
 /// The chain that evaluates and releases locked packets.
 const LOCKED: &str = "locked";
 /// The priority of a locked packet that the anti-spoofing chain has seen.
@@ -43,7 +45,7 @@ pub(super) fn fill(table: &mut Table, cluster: &[IpNet], has_policies: bool, has
         .is_not(DestinationMac, MacAddr::BROADCAST)
         .goto(LOCKED);
     table.add_chain(
-        "interlock",
+        AFTER_DNAT,
         Chain::filter(Hook::Prerouting, priority::DSTNAT + 10, [select_locked]),
     );
     let from_pod = if has_services {

@@ -1,8 +1,9 @@
 //! The nftables rules that give each namespace one share of the [conntrack quota](super), so that
 //! its pods cannot fill the table together.
 //!
-//! A flow belongs to the namespace of the local pod that has opened it. Other flows to a pod's IP
+//! A flow belongs to the namespace of the local pod that has opened it. Other flows to a local pod
 //! have a separate share per namespace, so that a server's clients cannot stop its own flows. The
+//! remaining DNATed flows, as through a NodePort to another node, have one share together. The
 //! shares apply only once the table is [`OVERFULL`], so a pod that is denied at its own share does
 //! not affect its neighbours.
 //!
@@ -12,11 +13,13 @@
 use std::hash::Hasher;
 
 use fnv::FnvHasher;
-use viaduct_nftables::Direction::Original;
-use viaduct_nftables::Field::{CtDaddr, CtId, CtSaddr, Priority, Saddr};
-use viaduct_nftables::{Chain, Expr, Family, Field, Key, Rule, Set, Table};
+use viaduct_nftables::Direction::{Original, Reply};
+use viaduct_nftables::Field::{CtId, CtSaddr, CtStatus, Priority, Saddr};
+use viaduct_nftables::{Chain, Expr, Family, Field, Key, Rule, Set, Table, Value};
 
-use super::{BLOCK_NOW, CHAIN, ConntrackTable, Slots, empty_groups, flag, named, record_slot};
+use super::{
+    BLOCK_NOW, CHAIN, ConntrackTable, Slots, empty_groups, flag, named, record_slot, report_denied,
+};
 use crate::options::InterfaceOptions;
 
 /// The set that has an element from the overflow of the samples until the quota ends.
@@ -44,7 +47,8 @@ pub(super) fn record() -> Rule {
     has_no_number().jump(RECORD)
 }
 
-/// Returns the rule that drops a new flow of a namespace that is above its share.
+/// Returns the rule that drops a new flow of a namespace that is above its share. It runs after
+/// DNAT.
 pub(super) fn admit() -> Rule {
     has_no_number().in_set(flag(), OVERFULL).jump(ADMIT)
 }
@@ -74,7 +78,13 @@ pub(super) fn fill(
     let of_server = || {
         families
             .iter()
-            .map(|&it| load(CtDaddr(Original, it), it).set(Priority, Priority.with_bits(INBOUND)))
+            .map(|&it| load(CtSaddr(Reply, it), it).set(Priority, Priority.with_bits(INBOUND)))
+    };
+    // The last match wins.
+    let of_flow = || {
+        let is_dnat = Rule::new().has_flag(CtStatus, Value::DNAT);
+        let relayed = [is_dnat.set(Priority, INBOUND)];
+        relayed.into_iter().chain(of_server()).chain(of_client())
     };
     let has_number = || Rule::new().is_not(Priority, NONE);
     let clear = || Rule::new().set(Priority, NONE);
@@ -87,22 +97,24 @@ pub(super) fn fill(
     };
     table.add_chain(RECORD_SLOT, record_slot(&slots, conntrack));
     let record = [has_number().jump(RECORD_SLOT), clear()];
-    let record = of_server().chain(of_client()).chain(record);
+    let record = of_flow().chain(record);
     table.add_chain(RECORD, Chain::new(record));
 
     let is_within_share = empty_groups(&Priority.into(), &[NAMESPACE_SLOTS]);
     let check = is_within_share.map(|it| it.then(&clear()).return_to_caller());
     table.add_chain(CHECK_SHARE, Chain::new(check));
-    let above_share = |chain| {
-        [
-            Rule::new().jump(CHECK_SHARE),
-            has_number().then(&clear()).goto(chain),
-        ]
-    };
-    let admit = of_server().chain(of_client()).chain(above_share(CHAIN));
-    table.add_chain(ADMIT, Chain::new(admit));
+    let check = || Rule::new().jump(CHECK_SHARE);
+    let if_above_share = |chain| has_number().then(&clear()).goto(chain);
+    // An external client is in no report, so the server stands for it.
+    let report_server = families.iter().map(|&it| {
+        let is_inbound = Rule::new().is(Priority.masked(INBOUND), INBOUND);
+        is_inbound.then(&report_denied(it, CtSaddr(Reply, it).into()))
+    });
+    let admit = of_flow().chain([check()]).chain(report_server);
+    table.add_chain(ADMIT, Chain::new(admit.chain([if_above_share(CHAIN)])));
     // A block affects all flows of a client, so a server's namespace cannot cause it.
-    table.add_chain(BLOCK, Chain::new(of_client().chain(above_share(BLOCK_NOW))));
+    let block = of_client().chain([check(), if_above_share(BLOCK_NOW)]);
+    table.add_chain(BLOCK, Chain::new(block));
 }
 
 fn has_no_number() -> Rule {
