@@ -200,7 +200,8 @@ fn ingress_qdisc_is_reported_and_blocks_no_pod() {
     shop.agents[0].start();
     shop.isolate_db("", "ingress: [{}]");
     wait_for("a warning", || {
-        shop.agents[0].log().contains("it has an ingress qdisc")
+        let reports = [shop.agents[0].log(), shop.agents[0].problems_text()];
+        (reports.iter()).all(|it| it.contains("it has an ingress qdisc"))
     });
     let [web, db, _] = &shop.pods;
     wait_for("a reply", || web.namespace.ping(&db.v4(), 1, 56) == 1);

@@ -39,6 +39,8 @@ pub struct AgentStatus {
     pub underlay_mend: Option<String>,
     /// The kernel fallback's status, or `None` if it is disabled.
     pub kernel_fallback: Option<FallbackStatus>,
+    /// The reason why a missing nftables table would end a pod's isolation.
+    pub interlock_problem: Option<String>,
     /// The status of the bandwidth limits.
     pub shaping: ShapingStatus,
 }

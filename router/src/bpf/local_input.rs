@@ -32,9 +32,12 @@ fn attach(maps: &SharedMaps, pins: &Path) -> Result<(), String> {
 
 impl BpfDatapath {
     /// Attaches the program at the first call. It stays for as long as the forwarding programs.
+    /// Later calls repeat the result.
     pub(crate) fn guard_local_input(&mut self) -> Result<(), RouterError> {
-        let maps = self.local_input_maps.take();
-        (maps.map_or(Ok(()), |it| attach(&it, &self.pins)))
+        if let Some(maps) = self.local_input_maps.take() {
+            self.local_input = attach(&maps, &self.pins);
+        }
+        (self.local_input.clone())
             .map_err(failed("cannot attach the interlock's netfilter program"))
     }
 }

@@ -161,6 +161,8 @@ pub struct BpfDatapath {
     reset_maps: Option<SharedMaps>,
     /// Likewise for the interlock's netfilter program.
     local_input_maps: Option<SharedMaps>,
+    /// The result of attaching that program.
+    local_input: Result<(), String>,
     lease_maps: Result<SharedMaps, String>,
     /// The sweeper of the flow table and the ring buffer of captured packets. This is `None` once
     /// both have been handed to the `Observer` that reads them.
@@ -284,6 +286,7 @@ impl BpfDatapath {
             udp_flows,
             reset_maps,
             local_input_maps,
+            local_input: Ok(()),
             lease_maps,
             observed: Some((
                 FlowSweeper::from_ebpf(&mut ebpf, &flows)?,

@@ -55,6 +55,8 @@ pub(crate) fn problems(view: &ReportView<'_>) -> Vec<NodeProblem> {
     let (dns, others): (Vec<_>, Vec<_>) = of_features.partition(|it| it.subject == Subject::Dns);
     all.extend(others);
     all.extend(kernel_fallback(view));
+    let interlock = view.agent.interlock_problem.clone();
+    all.extend(interlock.map(|text| NodeProblem::minor(Subject::Kernel, text, None)));
     all.extend(super::bandwidth::unshaped_pods(view).1);
     all.extend(super::memif::problems(view).1);
     all.extend(super::conntrack::quota_problems(view));

@@ -31,9 +31,9 @@ pub(super) struct PolicyEnforcement {
     awaiting_rules: BTreeSet<IpAddr>,
     /// The policies whose generation the datapath has, and whether it also has their tables.
     in_datapath: Option<(Arc<PolicyRuleset>, bool)>,
-    /// Whether the last update of the datapath's list of blocked pods failed. The datapath blocks
-    /// those pods while Viaduct's nftables table is missing.
-    interlock_fails: bool,
+    /// The error of the last update of the interlock, which blocks isolated pods while Viaduct's
+    /// nftables table is missing.
+    pub(super) interlock_problem: Option<String>,
 }
 
 impl PolicyEnforcement {
@@ -143,11 +143,15 @@ impl<D: DataPlane> Reconciler<D> {
         let done = self
             .data_plane
             .set_interlocked(&interfaces, &selected.collect());
-        // The next round retries.
-        let failed = std::mem::replace(&mut self.policies.interlock_fails, done.is_err());
-        if let (Err(error), false) = (done, failed) {
-            warn!(%error, "a pod would lose its isolation if the nftables table were removed");
+        // The next round retries the tc programs and the map.
+        let problem = done.err().map(|it| {
+            format!("a pod would lose its isolation if the nftables table were removed: {it}")
+        });
+        if let (Some(problem), None) = (&problem, &self.policies.interlock_problem) {
+            warn!("{problem}");
         }
+        self.status_stale |= problem != self.policies.interlock_problem;
+        self.policies.interlock_problem = problem;
     }
 
     /// Changes a pod's datapath when network policies start or stop selecting the pod. Returns

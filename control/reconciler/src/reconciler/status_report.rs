@@ -48,6 +48,7 @@ impl<D: DataPlane> Reconciler<D> {
             underlay_lost: self.underlay.lost,
             underlay_mend: self.underlay.state().err().map(|it| it.remedy(name)),
             kernel_fallback: self.fallback.clone(),
+            interlock_problem: self.policies.interlock_problem.clone(),
             shaping: self.shaping.clone(),
         };
         self.status.send_replace(Arc::new(status));
