@@ -269,8 +269,17 @@ fn without_an_api_server_only_podman_may_map_a_bound_port() {
 
 #[test]
 fn a_node_port_or_a_later_socket_on_a_host_port_is_reported() {
+    check_overlaps(true, ["Service bank/early", "Service bank/late"]);
+}
+
+#[test]
+fn a_host_port_in_the_node_port_range_is_reported_beside_kube_proxy() {
+    check_overlaps(false, ["the default NodePort range"; 2]);
+}
+
+fn check_overlaps(has_services: bool, [early, late]: [&str; 2]) {
     let mut bed = Testbed::new();
-    let more = local_api_config(bed.directory.path()) + "services = true\n";
+    let more = local_api_config(bed.directory.path()) + &format!("services = {has_services}\n");
     let node = bed.node(1, 1);
     let service = |name: &str, host: u8, port: u16| {
         json!({
@@ -315,8 +324,8 @@ fn a_node_port_or_a_later_socket_on_a_host_port_is_reported() {
             agent.start();
         }
         for (pod, port, rival) in [
-            ("a", 30001, "Service bank/early"),
-            ("b", 30002, "Service bank/late"),
+            ("a", 30001, early),
+            ("b", 30002, late),
             ("c", 8080, "a process of the host at 0.0.0.0:8080"),
         ] {
             let text = format!(
@@ -326,7 +335,7 @@ fn a_node_port_or_a_later_socket_on_a_host_port_is_reported() {
                 agent.problems_text().contains(&text) && agent.log().contains(&text)
             });
         }
-        assert!(!agent.problems_text().contains("(udp)"));
+        assert_eq!(agent.problems_text().contains("(udp)"), !has_services);
     }
     api.await_event(|it| it["regarding"]["name"] == "b");
     drop(socket);

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ use crate::util::watch::wait_for_change;
 
 /// The kernel reports no new sockets, so they are polled while the node has a hostPort.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The default of the API server's `--service-node-port-range`.
+const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 
 #[derive(Default)]
 pub(super) struct HostPorts(watch::Sender<Arc<Overlaps>>);
@@ -122,6 +125,14 @@ fn overlaps(state: &StateSnapshot) -> Overlaps {
         for mapping in of_pods.filter(|it| socket.conflicts_with(&it.port)) {
             let rival = format!("a process of the host at {}", socket.address);
             let effect = "the pod gets that traffic";
+            (found.entry(mapping.container)).or_insert((mapping, rival, effect));
+        }
+    }
+    // Beside kube-proxy, the agent may not know the Services.
+    if state.services.is_none() && state.desired.config().has_api_servers() {
+        for mapping in by_number.range(NODE_PORTS).flat_map(|(_, it)| it) {
+            let rival = "the default NodePort range".to_owned();
+            let effect = "a Service with that NodePort would get the traffic";
             (found.entry(mapping.container)).or_insert((mapping, rival, effect));
         }
     }
