@@ -8,4 +8,6 @@ spec:
   podMetricsEndpoints:
     - portNumber: 7951
       authorization: {credentials: {name: viaduct-metrics, key: token}}
+      scheme: https
+      tlsConfig: {ca: {secret: {name: viaduct-metrics, key: tls.crt}}, serverName: viaduct-metrics}
       relabelings: [{sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}]

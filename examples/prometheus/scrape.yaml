@@ -1,7 +1,9 @@
 # A job for Prometheus' configuration file.
 scrape_configs:
   - job_name: viaduct
-    # A copy of the token in the Secret viaduct/viaduct-metrics.
+    scheme: https
+    # Copies of the files in the Secret viaduct/viaduct-metrics.
+    tls_config: {ca_file: /etc/prometheus/viaduct-metrics/tls.crt, server_name: viaduct-metrics}
     authorization: {credentials_file: /etc/prometheus/viaduct-metrics/token}
     kubernetes_sd_configs:
       - role: pod

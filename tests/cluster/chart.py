@@ -565,9 +565,10 @@ def metrics_token_is_generated_once():
         if not volume["secret"].get("optional") or f'"{mount["mountPath"]}/token"' not in access:
             wrong.append(f"{daemon} needs the token to start, or does not find it")
     (monitor,) = parse((viaduct.ROOT / "examples/prometheus/pod-monitor.yaml").read_text()).values()
-    (field,) = first["data"]
-    credentials = monitor["spec"]["podMetricsEndpoints"][0]["authorization"]["credentials"]
-    return wrong + differences({"name": name, "key": field}, credentials)
+    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    wrong += differences(["tls.crt", "tls.key", "token"], sorted(first["data"]))
+    wrong += differences({"name": name, "key": "tls.crt"}, endpoint["tlsConfig"]["ca"]["secret"])
+    return wrong + differences({"name": name, "key": "token"}, endpoint["authorization"]["credentials"])
 
 
 def versions_agree():

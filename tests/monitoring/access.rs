@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Command;
 
 use crate::common::{AgentSetup, Namespace, Process, Testbed, ingress, run_ok, wait_for};
 
@@ -100,6 +101,53 @@ fn the_agent_gives_names_only_to_local_clients_and_for_the_token() {
     let response = outside.http(&format!("{remote}/readyz"), &[]);
     let (status, text) = response.expect("a response");
     assert!(status == 503 && !text.contains("worker"), "{text}");
+}
+
+#[test]
+fn with_a_certificate_the_token_needs_tls() {
+    let mut bed = Testbed::new();
+    let (node, other) = (bed.node(1, 1), bed.node(2, 1));
+    let pod = bed.pod(&node, "salaries", 2);
+    let directory = bed.directory.path().to_owned();
+    // The manual's commands, without the one for Kubernetes.
+    let manual = include_str!("../../docs/monitoring.md");
+    let commands = &manual[manual.find("openssl rand").expect("a command")..];
+    let (commands, _) = commands.split_once("kubectl").expect("a command");
+    run_ok(
+        Command::new("sh")
+            .args(["-ec", commands])
+            .current_dir(&directory),
+    );
+    let [token, certificate] = ["token", "tls.crt"].map(|it| directory.join(it));
+    let setup = AgentSetup {
+        more: &format!("[metrics]\ntoken_file = '{}'\n", token.display()),
+        ..AgentSetup::default()
+    };
+    let agent = bed.agent_with(&node, &[&pod], &[], &setup);
+    let token = fs::read_to_string(token).expect("a token");
+    let scrape = |token| {
+        let response = other.namespace.curl(&[
+            "--cacert",
+            &certificate.to_string_lossy(),
+            "--resolve",
+            "viaduct-metrics:7951:192.0.2.1",
+            "--header",
+            &bearer(token),
+            "https://viaduct-metrics:7951/metrics",
+        ]);
+        response.unwrap_or_default()
+    };
+    wait_for("the names", || scrape(token.trim()).1.contains("salaries"));
+    assert_eq!(scrape(OTHER_TOKEN).0, 401);
+    let plain = "http://192.0.2.1:7951/metrics";
+    assert!(is_rejected(&other.namespace, plain, token.trim()));
+    for text in [scrape("").1, get(&other.namespace, plain, "X: y")] {
+        assert!(text.contains("viaduct_ready ") && !text.contains("salaries"));
+    }
+    fs::write(directory.join("tls.key"), "").expect("a key");
+    wait_for("the report", || {
+        (agent.problems_text()).contains("cannot use the metrics certificate")
+    });
 }
 
 #[test]

@@ -3,7 +3,8 @@
 //! Every pod and every host on the underlay can reach the metrics and health ports. A client gets
 //! names only if it is root or this process's user on loopback, or sends the operator's bearer
 //! token (RFC 6750). Another client without a token is anonymous. A wrong token gets status 401 for
-//! the metrics, so that the scraper reports it.
+//! the metrics, so that the scraper reports it. So does one that crosses the network without TLS,
+//! if the port has a certificate.
 
 use std::path::Path;
 use std::{fs, io};
@@ -14,8 +15,9 @@ use ring::hmac;
 use rustix::process::getuid;
 use viaduct_config::MetricsConfig;
 
-use crate::http::{Addresses, text_response};
+use crate::http::{Connection, text_response};
 use crate::socket_owner::tcp_client_uid;
+use crate::tls;
 
 /// The token file without `metrics.token_file`. The DaemonSets mount a Secret there.
 const DEFAULT_TOKEN_FILE: &str = "/etc/viaduct-metrics/token";
@@ -35,8 +37,8 @@ impl Access {
     /// Grants full access to a process of root or of this user on this host, unless it is a proxy
     /// for another client.
     pub fn by_address<B>(request: &Request<B>) -> Self {
-        let addresses = request.extensions().get::<Addresses>();
-        let local = addresses.filter(|it| it.client.ip().to_canonical().is_loopback());
+        let connection = request.extensions().get::<Connection>();
+        let local = connection.filter(|it| it.is_loopback());
         let uid = local.and_then(|it| tcp_client_uid(it.client, it.server).ok());
         let is_trusted = uid.is_some_and(|it| it == 0 || it == getuid().as_raw());
         let headers = request.headers();
@@ -55,6 +57,11 @@ impl Access {
         let Some(given) = bearer_token(request).filter(|_| access == Self::Anonymous) else {
             return Some(access);
         };
+        let connection = request.extensions().get::<Connection>()?;
+        let is_private = connection.is_tls || connection.is_loopback();
+        if !is_private && certificate_directory(config).is_some_and(tls::has_certificate) {
+            return None;
+        }
         let token = read_token(config).ok().flatten()?;
         equal_in_constant_time(&token, given).then_some(Self::Full)
     }
@@ -62,7 +69,8 @@ impl Access {
 
 /// Returns the response to a wrong token (RFC 6750, section 3.1).
 pub fn wrong_token() -> Response<String> {
-    let text = "wrong bearer token: send the metrics token, or none for the series without names\n";
+    let text = "wrong bearer token, or no TLS: send the metrics token, over HTTPS if it has a \
+                certificate, or none for the series without names\n";
     let mut response = text_response(StatusCode::UNAUTHORIZED, "text/plain", text.to_owned());
     let challenge = HeaderValue::from_static("Bearer error=\"invalid_token\"");
     response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
@@ -71,12 +79,26 @@ pub fn wrong_token() -> Response<String> {
 
 /// Returns the reason why no token is accepted, if the operator has provided one.
 pub fn token_problem(config: &MetricsConfig) -> Option<String> {
-    read_token(config).err()
+    read_token(config).err().or_else(|| {
+        let directory = certificate_directory(config).filter(|it| tls::has_certificate(it))?;
+        let (error, shown) = (tls::acceptor(directory).err()?, directory.display());
+        Some(format!(
+            "cannot use the metrics certificate in {shown}, so only this host gets names: {error:#}"
+        ))
+    })
+}
+
+/// Returns the directory of the token, which may also have a certificate.
+pub fn certificate_directory(config: &MetricsConfig) -> Option<&Path> {
+    token_path(config).parent()
+}
+
+fn token_path(config: &MetricsConfig) -> &Path {
+    (config.token_file.as_deref()).unwrap_or(Path::new(DEFAULT_TOKEN_FILE))
 }
 
 fn read_token(config: &MetricsConfig) -> Result<Option<String>, String> {
-    let configured = config.token_file.as_deref();
-    let path = configured.unwrap_or(Path::new(DEFAULT_TOKEN_FILE));
+    let path = token_path(config);
     let why = match fs::read_to_string(path) {
         Ok(text) if !text.trim().bytes().all(|it| matches!(it, b' '..=b'~')) => {
             "it is not one line of ASCII, without a byte order mark".to_owned()
@@ -85,7 +107,7 @@ fn read_token(config: &MetricsConfig) -> Result<Option<String>, String> {
             return Ok(Some(text.trim().to_owned()));
         }
         Ok(_) => format!("it has fewer than {MIN_TOKEN_LENGTH} characters"),
-        Err(error) if error.kind() == io::ErrorKind::NotFound && configured.is_none() => {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && config.token_file.is_none() => {
             return Ok(None);
         }
         Err(error) => error.to_string(),

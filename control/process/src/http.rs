@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::{self, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -19,10 +20,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+
+use crate::tls;
 
 /// The maximum number of concurrent connections per listen address.
 const MAX_CLIENTS: usize = 32;
@@ -32,12 +36,21 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// The delay after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
+/// The first byte of a TLS handshake (RFC 8446, section 5.1). No HTTP method starts with it.
+const TLS_HANDSHAKE: u8 = 22;
 
-/// The addresses of a request's connection, which it has as an extension.
+/// A request's connection, which it has as an extension.
 #[derive(Clone, Copy)]
-pub(crate) struct Addresses {
+pub(crate) struct Connection {
     pub(crate) client: SocketAddr,
     pub(crate) server: SocketAddr,
+    pub(crate) is_tls: bool,
+}
+
+impl Connection {
+    pub(crate) const fn is_loopback(&self) -> bool {
+        self.client.ip().to_canonical().is_loopback()
+    }
 }
 
 /// The thread that runs the HTTP servers. Dropping the handle stops and joins it.
@@ -92,12 +105,14 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Starts serving HTTP on `address`, and passes each request to `handler`.
+    /// Starts serving HTTP on `address`, and passes each request to `handler`. With the
+    /// `certificates` directory, the port serves HTTPS too. Each handshake reads it again.
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
     pub fn start<F>(
         address: SocketAddr,
+        certificates: Option<&Path>,
         handler: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
     ) -> io::Result<Self>
     where
@@ -107,7 +122,7 @@ impl HttpServer {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let mut task = JoinSet::new();
-        task.spawn(accept(listener, handler));
+        task.spawn(accept(listener, certificates.map(Arc::from), handler));
         Ok(Self { _task: task })
     }
 }
@@ -142,6 +157,7 @@ pub fn text_response(
 /// Serves HTTP on a bound listener until the future is dropped.
 pub async fn accept<F>(
     listener: TcpListener,
+    certificates: Option<Arc<Path>>,
     handler: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
 ) where
     F: Future<Output = Response<String>> + Send + 'static,
@@ -161,7 +177,14 @@ pub async fn accept<F>(
                     }
                 }
                 let sent_request = Arc::<AtomicBool>::default();
-                let serving = serve_client(stream, peer, handler.clone(), Arc::clone(&sent_request));
+                let (handler, has_sent) = (handler.clone(), Arc::clone(&sent_request));
+                let handler = move |request| {
+                    has_sent.store(true, Ordering::Relaxed);
+                    handler(request)
+                };
+                let serving = serve_client(stream, peer, certificates.clone(), handler);
+                // A client that disconnects or times out gets no response.
+                let serving = timeout(CLIENT_TIMEOUT, serving);
                 connections.push_back(HttpConnection { task: clients.spawn(serving), sent_request });
             }
             Some(_) = clients.join_next() => {}
@@ -179,19 +202,37 @@ struct HttpConnection {
 async fn serve_client<F>(
     stream: TcpStream,
     client: SocketAddr,
+    certificates: Option<Arc<Path>>,
     handler: impl Fn(Request<Incoming>) -> F,
-    sent_request: Arc<AtomicBool>,
-) where
+) -> anyhow::Result<()>
+where
     F: Future<Output = Response<String>>,
 {
-    let Ok(server) = stream.local_addr() else {
-        return;
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    let certificates = certificates.filter(|_| first == [TLS_HANDSHAKE]);
+    let connection = Connection {
+        client,
+        server: stream.local_addr()?,
+        is_tls: certificates.is_some(),
     };
+    let Some(directory) = certificates else {
+        return serve_request(stream, connection, handler).await;
+    };
+    let stream = tls::acceptor(&directory)?.accept(stream).await?;
+    serve_request(stream, connection, handler).await
+}
+
+async fn serve_request<F>(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    connection: Connection,
+    handler: impl Fn(Request<Incoming>) -> F,
+) -> anyhow::Result<()>
+where
+    F: Future<Output = Response<String>>,
+{
     let answer = service_fn(|mut request: Request<Incoming>| {
-        request
-            .extensions_mut()
-            .insert(Addresses { client, server });
-        sent_request.store(true, Ordering::Relaxed);
+        request.extensions_mut().insert(connection);
         let answer = handler(request);
         async { Ok::<_, Infallible>(answer.await) }
     });
@@ -203,8 +244,7 @@ async fn serve_client<F>(
         // Some clients shut down their sending side right after the request.
         .half_close(true)
         .serve_connection(TokioIo::new(stream), answer);
-    // A client that disconnects or times out gets no response.
-    let _ = timeout(CLIENT_TIMEOUT, serving).await;
+    Ok(serving.await?)
 }
 
 #[cfg(test)]
@@ -226,7 +266,7 @@ mod tests {
             text_response(StatusCode::OK, "text/plain", "x".repeat(length))
         };
         tokio::select! {
-            () = accept(listener, answer) => {}
+            () = accept(listener, None, answer) => {}
             () = test(at) => {}
         }
     }

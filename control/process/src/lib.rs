@@ -11,4 +11,5 @@ pub mod page;
 pub mod rlimits;
 pub mod signals;
 mod socket_owner;
+mod tls;
 pub mod version;

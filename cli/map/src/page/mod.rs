@@ -76,7 +76,7 @@ impl Page {
                     .await
             }
         };
-        http::accept(self.listener, handler).await;
+        http::accept(self.listener, None, handler).await;
     }
 }
 

@@ -145,7 +145,7 @@ fn sync_servers(
         let handler = move |request: Request<Incoming>| {
             std::future::ready(respond(&state, &heartbeat, &request))
         };
-        match HttpServer::start((Ipv6Addr::UNSPECIFIED, port).into(), handler) {
+        match HttpServer::start((Ipv6Addr::UNSPECIFIED, port).into(), None, handler) {
             Ok(server) => {
                 let port_served = HealthCheckServer {
                     check,

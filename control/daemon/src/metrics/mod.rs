@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use viaduct_config::MetricsConfig;
 use viaduct_kubernetes::EventReason;
-use viaduct_process::access::{Access, token_problem, wrong_token};
+use viaduct_process::access::{Access, certificate_directory, token_problem, wrong_token};
 use viaduct_process::escape;
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_reconciler::{DropCounters, drop_counters};
@@ -57,7 +57,7 @@ pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
             }
             let service = Arc::clone(&service);
             let answer = move |request| Arc::clone(&service).handle(request);
-            match HttpServer::start(*address, answer) {
+            match HttpServer::start(*address, certificate_directory(config), answer) {
                 Ok(server) => drop(servers.insert(*address, server)),
                 Err(error) => problems.push(metrics_bind_error(*address, &error)),
             }

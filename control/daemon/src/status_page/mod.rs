@@ -40,7 +40,7 @@ pub(crate) async fn serve(handlers: ControlHandler) -> Infallible {
     });
     loop {
         let page = Arc::clone(&page);
-        let started = HttpServer::start(config.listen, move |request| {
+        let started = HttpServer::start(config.listen, None, move |request| {
             Arc::clone(&page).handle(request)
         });
         match started {

@@ -21,7 +21,7 @@ use viaduct_config::{Config, IngressConfig, KubernetesConfig, RuntimeConfig};
 use viaduct_ingress::{IngressProxy, ProxyOptions};
 use viaduct_kubernetes::{ApiServerConfig, ClusterState, DesiredStatus, ObjectSource, WebScope};
 use viaduct_model::{INGRESS_SERVICE, ObjectName};
-use viaduct_process::access::{Access, token_problem, wrong_token};
+use viaduct_process::access::{Access, certificate_directory, token_problem, wrong_token};
 use viaduct_process::http::{HttpServer, text_response};
 use viaduct_process::rlimits;
 use viaduct_process::signals::ShutdownSignals;
@@ -244,8 +244,9 @@ fn metrics(config: &Config, ingress: &Arc<IngressProxy>) -> Vec<HttpServer> {
         .map(|it| SocketAddr::new(it.ip(), METRICS_PORT))
         .collect();
     let servers = addresses.into_iter().filter_map(|at| {
+        let certificates = certificate_directory(config);
         let (config, ingress) = (config.clone(), Arc::clone(ingress));
-        let started = HttpServer::start(at, move |request| {
+        let started = HttpServer::start(at, certificates, move |request| {
             let answered = match request.uri().path() {
                 "/metrics" => {
                     let access = Access::by_address_or_token(&request, &config);
