@@ -144,6 +144,12 @@ fn with_a_certificate_the_token_needs_tls() {
     for text in [scrape("").1, get(&other.namespace, plain, "X: y")] {
         assert!(text.contains("viaduct_ready ") && !text.contains("salaries"));
     }
+    for name in ["token", "tls.key"] {
+        let text = fs::read_to_string(directory.join(name)).expect("a file");
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        fs::write(directory.join(name), windows).expect("a file");
+    }
+    assert!(scrape(token.trim()).1.contains("salaries"));
     fs::write(directory.join("tls.key"), "").expect("a key");
     wait_for("the report", || {
         (agent.problems_text()).contains("cannot use the metrics certificate")

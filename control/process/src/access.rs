@@ -6,8 +6,8 @@
 //! the metrics, so that the scraper reports it. So does one that crosses the network without TLS,
 //! if the port has a certificate.
 
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use hyper::header::{AUTHORIZATION, FORWARDED, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response, StatusCode};
@@ -99,9 +99,9 @@ fn token_path(config: &MetricsConfig) -> &Path {
 
 fn read_token(config: &MetricsConfig) -> Result<Option<String>, String> {
     let path = token_path(config);
-    let why = match fs::read_to_string(path) {
+    let why = match tls::read_text(path) {
         Ok(text) if !text.trim().bytes().all(|it| matches!(it, b' '..=b'~')) => {
-            "it is not one line of ASCII, without a byte order mark".to_owned()
+            "it is not one line of ASCII".to_owned()
         }
         Ok(text) if text.trim().len() >= MIN_TOKEN_LENGTH => {
             return Ok(Some(text.trim().to_owned()));

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use anyhow::Context;
 use rustls::ServerConfig;
@@ -13,15 +14,22 @@ use tokio_rustls::TlsAcceptor;
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 
+/// Reads a credential's file, in UTF-8, or in UTF-16 with a byte order mark.
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    Ok(encoding_rs::UTF_8.decode(&fs::read(path)?).0.into_owned())
+}
+
 pub(crate) fn has_certificate(directory: &Path) -> bool {
     directory.join(CERTIFICATE).exists()
 }
 
 /// Reads the certificate and its key from `directory`.
 pub(crate) fn acceptor(directory: &Path) -> anyhow::Result<TlsAcceptor> {
-    let chain = CertificateDer::pem_file_iter(directory.join(CERTIFICATE));
-    let chain = chain.and_then(Iterator::collect).context(CERTIFICATE)?;
-    let key = PrivateKeyDer::from_pem_file(directory.join(KEY)).context(KEY)?;
+    let read = |name| read_text(&directory.join(name)).context(name);
+    let (chain, key) = (read(CERTIFICATE)?, read(KEY)?);
+    let chain: Result<_, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
+    let chain = chain.context(CERTIFICATE)?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context(KEY)?;
     #[expect(deprecated, reason = "the other provider needs cmake")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
